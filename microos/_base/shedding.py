@@ -262,7 +262,7 @@ class LoadShedder:
         if self._slow_streak < SLOW_STREAK:
             return False
         if self.running:
-            return now < self._ended + 2 * budget  # That request may be stuck for good.
+            return now < self._ended + 2 * budget  # That request may never end.
         # What a request has set in motion outlives its timeout, so let that drain first.
         return now < self._timed_out_at + SLOW_SHARE * budget
 

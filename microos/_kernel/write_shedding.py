@@ -98,6 +98,8 @@ class SendWindow:
     """The longest latencies. A round ends once something that was sent during it is answered."""
     _filled_at = inf
     """When an unanswered write brought the bytes in flight to `WINDOW_MIN` or more."""
+    _frozen_at = inf
+    """When `record_send` limited the window, unless an answer has since confirmed the backlog."""
 
     def record_send(self, now: float, in_flight: int) -> None:
         """Stop a backlog from growing while the answers that would reveal it are stuck in it."""
@@ -105,6 +107,7 @@ class SendWindow:
             self._filled_at = min(self._filled_at, now)
             if now > self._filled_at + DELAY_MAX:
                 self.size = in_flight
+                self._frozen_at = now
 
     def record_answer(self, sent_at: float, now: float, in_flight: int) -> None:
         """Learn from a write that brought the bytes in flight to `in_flight` when it was sent."""
@@ -117,6 +120,9 @@ class SendWindow:
         if latency < QUICK and self.size == inf:
             return
         self._resize(max(latency, QUICK), in_flight)
+        if sent_at >= self._frozen_at:
+            # Everything from before the freeze came back in the usual time, so that is just long.
+            self.size = self._frozen_at = inf
 
         if sent_at >= self._round_began_at:
             self._round_began_at = now
@@ -135,6 +141,7 @@ class SendWindow:
             # One lucky answer must not release the whole queue. An unlimited window stays so.
             self.size = max(self.size, in_flight * min(growth, 1.5))
             return
+        self._frozen_at = inf
         if self.size == WINDOW_MIN and in_flight <= WINDOW_MIN + limits.SMALL_WRITE_MAX:
             # Even the smallest window is slow, so the destination itself has become slower.
             self._baseline = (1.2 * latency - DELAY_MAX) / 1.5  # It may now grow by a fifth.

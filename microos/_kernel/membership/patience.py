@@ -41,12 +41,13 @@ class Patience:
 
     @property
     def factor(self) -> float:
-        if self._are_most_starved:
+        is_recent = self._clock.now() <= self._sampled_at + MEMORY
+        # Adverts outlast a shortage by many seconds, so quick responses overrule them.
+        has_recovered = is_recent and max(self._latencies) < self._ordinary_latency / 4
+        if self._are_most_starved and not has_recovered:
             return FACTOR_MAX
         slowdown = min(self._latencies) / self._ordinary_latency
-        if slowdown <= 1.0 or self._clock.now() > self._sampled_at + MEMORY:
-            return 1.0
-        return min(slowdown, FACTOR_MAX)
+        return min(slowdown, FACTOR_MAX) if is_recent and slowdown > 1.0 else 1.0
 
     def record_response(self, sent_at: float) -> None:
         """Learn from a request that a member has just served."""

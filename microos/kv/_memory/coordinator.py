@@ -185,8 +185,7 @@ class StoreCoordinator:
                 room.resize(maxsize)
 
     def _apply_window(self) -> None:
-        if self._window.size < inf:
-            self._write_bytes.resize(int(self._window.size))
+        self._write_bytes.resize(int(min(self._window.size, maxsize)))
 
     async def run_all(
         self, name: str, starters: Sequence[BeginOperation], deadline: float, size: int = 0

@@ -162,6 +162,25 @@ def test_a_slow_disk_refuses_only_the_part_of_a_burst_that_cannot_finish(
     run_cluster(scenario, 3)
 
 
+@pytest.mark.guarantee("backpressure", "Overloaded writes")
+def test_writes_that_wait_for_a_slow_disk_do_not_hold_up_a_burst(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        writer = await start_writer(cluster, "durable", "follower")
+        for machine in cluster.machines:
+            monkeypatch.setattr(machine, "sync_time", lambda: 200_000_000)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(writer.burst, 4)
+            await cluster.sleep(0.17)
+            nursery.start_soon(writer.write)
+            await cluster.sleep(0.01)
+            assert await writer.burst(400) == {"ok": 400}
+
+    run_cluster(scenario, 3, settings=microos.Settings.lan())
+
+
 @pytest.mark.parametrize("kind", ["enqueue", "durable", "memory"])
 def test_an_outage_is_not_overload(kind: str) -> None:
     async def scenario(cluster: Cluster) -> None:
