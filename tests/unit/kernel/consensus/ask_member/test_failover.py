@@ -41,7 +41,7 @@ class Members:
         self.kernel: Any = SimpleNamespace(
             runtime=SimpleNamespace(clock=self.clock, random=Random),
             log=SimpleNamespace(member_group=None, followed=followed),
-            members=SimpleNamespace(with_log=lambda: members),
+            members=SimpleNamespace(with_log=lambda: members, patience=SimpleNamespace(factor=1.0)),
             readiness=SimpleNamespace(reason=lambda: ""),
             calls=SimpleNamespace(attempt=self._call),
         )

@@ -20,6 +20,7 @@ def create_group(sessions: MagicMock) -> ClientGroup:
     parts.local.runtime.clock = SystemClock()
     parts.state_machines.history = 0
     parts.transport.links.timeouts.failover = 1.0
+    parts.members.patience.factor = 1.0
     parts.transport.calls.attempt = AsyncMock(side_effect=UnavailableError("no leader"))
     return ClientGroup(parts, sessions=sessions)
 
