@@ -60,6 +60,8 @@ class AppServer:
     """
     generation: int | None = None
     """Changes when the server reloads, but not when it recycles a worker. None if unknown."""
+    is_web: bool = True
+    """Whether it serves a site, which is down from the moment that it is told to stop."""
 
     @property
     def has_workers(self) -> bool:
@@ -109,7 +111,7 @@ def _detect_server() -> AppServer | None:
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is not None and hasattr(uwsgi, "masterpid"):
         pid = uwsgi.masterpid() or uwsgi.workers()[0]["pid"] or os.getpid()
-        return AppServer(pid, _is_uwsgi_stopping)
+        return AppServer(pid, _is_uwsgi_stopping, _uwsgi_generation(uwsgi))
     return None
 
 
@@ -158,8 +160,21 @@ def _server_of_gunicorn_worker(worker: Any) -> AppServer | None:
             return _is_not_replacing_workers(worker.ppid, registered)
         return not listeners & files
 
-    # A reload creates a new configuration, and a fork preserves its address.
-    return AppServer(worker.ppid, is_stopping, generation=id(worker.cfg))
+    return AppServer(worker.ppid, is_stopping, _gunicorn_generation(worker.cfg))
+
+
+def _gunicorn_generation(config: Any) -> int | None:
+    if config.reload:
+        return None  # With `--reload`, a worker simply exits when a file changes.
+    # A reload creates a new object for each setting, and a fork preserves their addresses. A single
+    # address wouldn't do, because the reload after next is likely to use it again.
+    return hash(tuple(map(id, config.settings.values())))
+
+
+def _uwsgi_generation(uwsgi: Any) -> int | None:
+    if "lazy-apps" in uwsgi.opt or "lazy" in uwsgi.opt:
+        return None  # Such workers can be reloaded one by one.
+    return int(uwsgi.started_on)  # For a reload, the main process executes itself again.
 
 
 def _is_uwsgi_stopping(registered: Collection[int]) -> bool:

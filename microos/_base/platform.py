@@ -14,6 +14,8 @@
     dying with the parent       a signal from the kernel     a thread, which needs the GIL
     adopting orphans            PR_SET_CHILD_SUBREAPER       none; a daemon escapes
     forking an application      if it has no threads         never
+    process titles              /proc/self/comm and mem      none; the arguments show the role
+    noticing a hang             another process's CPU clock  only if it is suspended
     returning freed memory      malloc_trim                  none; the allocator does it
 
 Wherever possible, a function checks for the interface rather than for the operating system. That
@@ -92,6 +94,8 @@ _THREADS = 20
 _START_TIME = 22
 _SIZE = 23
 _START_STACK = 28
+_ARGUMENTS_START = 48
+_ARGUMENTS_END = 49
 
 _PF_FORKNOEXEC = 0x40
 """Linux's process flag for "forked but didn't exec" (linux/sched.h), which `ps` shows as 1."""
@@ -448,6 +452,33 @@ def adopt_orphans() -> None:
             ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
+def working_directory() -> str:
+    """Return the working directory, or "" if it has been deleted."""
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""
+
+
+def set_process_title(role: str, application: str) -> None:
+    """Make `ps` show `microos-ROLE APPLICATION`, and `top` show `ROLE:APPLICATION`.
+
+    The title overwrites the original arguments, of which Python has its own copy. It never extends
+    into the environment that follows them, so /proc/PID/environ stays intact.
+    """
+    stat = _stat("self")
+    if _ARGUMENTS_END not in stat:
+        return
+    start = int(stat[_ARGUMENTS_START])
+    size = int(stat[_ARGUMENTS_END]) - start
+    title = os.fsencode(f"microos-{role} {application}")
+    with suppress(OSError):
+        # Linux keeps 15 bytes of this name, so there is no room for a prefix such as `django.`.
+        (PROC / "self/comm").write_bytes(os.fsencode(f"{role}:{application.rpartition('.')[2]}"))
+        with open(PROC / "self/mem", "r+b", buffering=0) as memory:
+            os.pwrite(memory.fileno(), title[: size - 1].ljust(size, b"\0"), start)
+
+
 def can_fork_application() -> bool:
     """Return whether we can tell if a fork is safe. macOS's own libraries crash after one."""
     return _has_proc()
@@ -564,6 +595,23 @@ def is_running(pid: int) -> bool:
     except OSError as error:
         return isinstance(error, PermissionError)  # /proc may hide other users' processes.
     return True
+
+
+def cpu_time_if_asleep(pid: int) -> int | None:
+    """Return a process's CPU time in nanoseconds, provided that it is asleep or suspended.
+
+    Returns:
+        None if one of its threads is running, is waiting for a CPU or a disk, or can't be seen.
+    """
+    if not _has_proc():
+        is_suspended = _run_tool("ps", "-p", str(pid), "-ostate=").strip().startswith("T")
+        return 0 if is_suspended else None
+    with suppress(OSError):
+        threads = os.listdir(PROC / f"{pid}/task")
+        if all(_stat(f"{pid}/task/{each}").get(_STATE) in ("S", "T") for each in threads):
+            cpu_clock = (~pid << 3) | 2  # This is what clock_getcpuclockid(3) returns.
+            return time.clock_gettime_ns(cpu_clock)
+    return None
 
 
 def open_files(pid: int) -> set[str] | None:

@@ -25,13 +25,14 @@ from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos._node.web.listener import BACKLOG
 from microos.errors import SettingsError
 from microos.settings import Settings
+from microos.settings._shutdown import grace_period_of
 from microos.trace._instrumentation import instrument
 
 
 def serve_app(target: str, listener: socket.socket, settings: Settings, link: WorkerLink) -> int:
     """Serve an ASGI or WSGI application or, if it can't be imported, the reason why."""
     listener.set_inheritable(False)  # The app's subprocesses must not keep the port open.
-    grace_period = settings.shutdown.grace_period
+    grace_period = grace_period_of(settings.shutdown)
 
     postponed_calls: list[Callable[[], object]] = []
     try:

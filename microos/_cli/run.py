@@ -185,7 +185,7 @@ def _supervise(process: ServiceProcess, options: argparse.Namespace) -> int:
 
 
 def _run_worker(process: ServiceProcess, supervisor_pid: int, link: WorkerLink) -> int:
-    declare_server(AppServer(supervisor_pid, is_stopping=lambda _: link.is_dismissed))
+    declare_server(AppServer(supervisor_pid, is_stopping=lambda _: link.is_dismissed, is_web=False))
     return process(link)
 
 

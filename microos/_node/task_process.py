@@ -29,6 +29,7 @@ import trio
 from microos._base import limits, platform
 from microos._base.app_server import SERVER_SIGNALS
 from microos._base.forks import close_in_children
+from microos._base.secret_keys import check_secret_keys
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, safe_excerpt
 from microos._base.test_runs import join_test_run
@@ -115,14 +116,15 @@ def run_fork_server(channel: int) -> NoReturn:
         exit_now(1)
     parent.send(ForkServerLoaded(obstacle))
     if not obstacle:
-        fork_children(parent.socket, loaded)
+        fork_children(parent.socket, loaded, application.name)
     exit_now(0)
 
 
-def fork_children(requests: socket.socket, loaded: LoadedApplication) -> None:
+def fork_children(requests: socket.socket, loaded: LoadedApplication, name: str) -> None:
     """Be the fork server until the pool is gone."""
+    platform.set_process_title("forker", name)
     if descriptors := serve_forks(requests):
-        fork_under_keeper(lifeline=descriptors[1])
+        fork_under_keeper(lifeline=descriptors[1], application=name)
         run_child(descriptors, loaded)
 
 
@@ -339,7 +341,7 @@ class _TaskProcess:
         self._setup = setup
         self._cleanup = ExitStack()
         self._nodes = ChildNodes(setup, self._cleanup)
-        self._main_thread = MainThread()
+        self._main_thread = MainThread(setup.application.directory)
 
     def run(self, loaded: LoadedApplication | None) -> None:
         application = self._setup.application
@@ -367,6 +369,7 @@ class _TaskProcess:
             features = features_of(node)
             kernel = features.kernel
             self._nodes.follow_agent(kernel)
+            check_secret_keys(self._setup.application.secret_keys, kernel.runtime.observe)
             if not await self._wait_serving(features.host.serving):
                 return
             functions_by_name = {task.endpoint.name: task for task in features.host.tasks()}

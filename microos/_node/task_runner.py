@@ -2,9 +2,9 @@
 
     gunicorn ── workers ┄┄ their registrations ┄┄▶ runner ── fork server ── keepers ── children
 
-It is a client with a task worker and no services, and stands in for the workers that have its code
-and settings (`startup/runner.py`). It takes tasks only while there is such a worker, and with the
-best of their standings. Whatever it has taken, it finishes: only a stopping server sets a deadline.
+It is a client with a task worker and no services, and stands in for the workers that name it
+(`startup/runner.py`). It takes tasks only while there is such a worker, and with the best of their
+standings. Whatever it has taken, it finishes: only a stopping server sets a deadline.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import os
 import socket
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from importlib import import_module
 from typing import NoReturn
@@ -27,13 +27,13 @@ from microos._base.forks import close_in_children
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.portal.front_ends import same_loop_adapter
-from microos._kernel.workers.lifetime import POLL_INTERVAL, CompanionLifetime
+from microos._kernel.workers.lifetime import POLL_INTERVAL, UNUSED_TIMEOUT, CompanionLifetime
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import Registrations, WorkerRegistration
 from microos._kernel.workers.siblings import SiblingRegistry, live_processes
 from microos._node.features import Features
 from microos._node.internals import features_of
-from microos._node.startup.companion import wait_for_end
+from microos._node.startup.companion import lock_path, wait_for_end
 from microos._node.startup.host import NodePlan, make_observer, run_on_this_machine
 from microos._node.startup.runner import RunnerSetup
 from microos._node.task_process import (
@@ -45,6 +45,7 @@ from microos._node.task_process import (
     load_application,
 )
 from microos.discovery._eligibility import Standing
+from microos.log._forwarding import reopen_moved_logs
 from microos.log._output import pause_log_threads, resume_log_threads
 from microos.task._fork_server import obstacle_to_forking
 from microos.task._function import task_modules
@@ -54,9 +55,6 @@ from microos.task._worker import TaskWorker
 
 STANDINGS_INTERVAL = 1.0
 """The most seconds before the runner sees a change of a worker that gossip doesn't announce."""
-
-UNUSED_TIMEOUT = 60.0
-"""Seconds for which an idle runner waits for a running server's next worker."""
 
 
 @dataclass
@@ -84,6 +82,7 @@ def main(setup: RunnerSetup, on_started: Callable[[], object]) -> NoReturn:
             observe=make_observer(None),
             services=nodes.empty_services(),
             role=f"{setup.child.application.services[0].name}-tasks",
+            process="runner",
             join_timeout=0.0,
             credential_dir=setup.child.credential_dir,
             registry=_registry(setup),
@@ -117,7 +116,7 @@ def _load(setup: RunnerSetup, nodes: ChildNodes) -> _Loading:
     flush_output()
     if os.fork() == 0:
         try:
-            fork_children(theirs, loaded)
+            fork_children(theirs, loaded, setup.child.application.name)
         except BaseException:
             traceback.print_exc()
         finally:
@@ -166,6 +165,7 @@ async def _run(
         lifetime = CompanionLifetime(kernel, registry, runner.is_related)
         if reason := await wait_for_end(kernel, lifetime, runner.run_until_replaced):
             log_event(kernel.runtime.observe, "info", "task.runner_stopping", reason=reason)
+        await runner.give_up_name()
 
 
 class _TaskRunner:
@@ -176,16 +176,15 @@ class _TaskRunner:
     ) -> None:
         self._kernel = features.kernel
         self._registry = registry
-        self._pool = pool
         self._worker = TaskWorker(
             features.task_store, features.task_feed, setup.functions, pool, features.eligibility
         )
         self._servers = {registry.own.server}
         """The servers whose workers have used this runner."""
-        self._generation = {registry.own.generation}
-        """The generations of the workers at the time when the children were last replaced."""
+        self._name = registry.own.runner
+        """The name by which workers choose this runner, or empty once they no longer can."""
+        self._user_pids: set[int] = set()
         self._used_at = trio.current_time()
-        self._is_wanted = True
         self._seen: Registrations | None = None
         """The latest registrations, or None if none of them uses this runner."""
         pool.refresh_task_modules = self._follow_workers
@@ -201,7 +200,7 @@ class _TaskRunner:
         await self._follow_workers()
         self._kernel.tasks.spawn(self._worker.run)
         pacer = ReadPacer(self._kernel, STANDINGS_INTERVAL)
-        while self._is_wanted or not self._worker.is_idle:
+        while self._name or not self._worker.is_idle:
             await pacer.pause(self._seen, POLL_INTERVAL)
             await self._follow_workers()
         # A task that started from here on would only get the grace period.
@@ -214,7 +213,7 @@ class _TaskRunner:
         except OSError:
             return  # The node fails if its directory is permanently gone.
         related = [each for each in others.live if self.is_related(each) and each.phase == "open"]
-        users = [each for each in related if each.runner == self._registry.own.runner]
+        users = [each for each in related if self._name and each.runner == self._name]
         self._seen = others if users else None
 
         self._worker.stand_in(_best_standings(users))
@@ -224,15 +223,26 @@ class _TaskRunner:
             if user.is_supervised:
                 self._servers.add(user.server)
 
-        # A reload may be meant for configuration files, templates or lazy imports.
-        generations = {each.generation for each in users}
-        if generations and generations.isdisjoint(self._generation):
-            self._generation = generations
-            self._pool.replace_children()
+        # Under uvicorn, a new worker is the only sign of the reload that follows logrotate.
+        user_pids = {each.pid for each in users}
+        if user_pids != self._user_pids:
+            self._user_pids = user_pids
+            await trio.to_thread.run_sync(reopen_moved_logs, abandon_on_cancel=True)
 
         has_successor = any(each.runner for each in related)
         is_abandoned = trio.current_time() > self._used_at + UNUSED_TIMEOUT
-        self._is_wanted = bool(users) or not (has_successor or is_abandoned)
+        if not users and (has_successor or (is_abandoned and self._worker.is_idle)):
+            await self.give_up_name()
+
+    async def give_up_name(self) -> None:
+        """Let a worker that chooses our name later, as after a rollback, start a new runner."""
+        if not self._name:
+            return
+        lock = lock_path(self._registry.directory, self._name)
+        self._name = ""
+        with suppress(OSError):  # Then that worker waits until we have exited.
+            await self._registry.update(runner="")
+            await trio.to_thread.run_sync(lock.unlink)
 
 
 def _best_standings(workers: Sequence[WorkerRegistration]) -> dict[str, Standing]:

@@ -11,6 +11,7 @@ from microos._base import app_server
 from microos._base.app_name import declare_web_application
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
+from microos._base.secret_keys import declare_secret_keys
 from microos._kernel.execution.current_node import nodes, using_node
 from microos.errors import MicroosError
 from microos.http._health import WsgiHealthMiddleware
@@ -95,6 +96,10 @@ class Microos:
             app.register_error_handler(MicroosError, _handle_error)
         app.extensions["microos"] = self
         declare_web_application(app.name.partition(".")[0])
+        config = app.config
+        declare_secret_keys(
+            lambda: [config["SECRET_KEY"], *(config.get("SECRET_KEY_FALLBACKS") or ())]
+        )
 
         self._task_context = TaskContext(self._services, app.app_context, origin_of_app(app))
         for service in self._services:

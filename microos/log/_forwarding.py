@@ -7,6 +7,7 @@ removed, or each line would appear twice. Handlers that the child adds later sta
 from __future__ import annotations
 
 import logging
+import os
 import pickle
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,6 +38,27 @@ def _loggers() -> list[logging.Logger]:
 def log_levels() -> dict[str, int]:
     """Return the levels that have been set in this process, by logger name."""
     return {logger.name: logger.level for logger in _loggers() if logger.level}
+
+
+def reopen_moved_logs() -> None:
+    """Have the file handlers let go of the files that logrotate has moved."""
+    for logger in _loggers():
+        for handler in logger.handlers:
+            if isinstance(handler, logging.FileHandler):
+                with suppress(OSError, ValueError):  # The old file is better than none.
+                    _reopen_if_moved(handler)
+
+
+def _reopen_if_moved(handler: logging.FileHandler) -> None:
+    old = handler.stream
+    if old is None:
+        return  # The handler opens its file when it needs it.
+    with suppress(FileNotFoundError):
+        if os.path.samestat(os.fstat(old.fileno()), os.stat(handler.baseFilename)):
+            return
+    new = open(handler.baseFilename, "a", encoding=old.encoding, errors=old.errors)  # noqa: SIM115
+    handler.setStream(new)
+    old.close()
 
 
 def forward_logs(send: Callable[[bytes], None], levels: dict[str, int]) -> None:

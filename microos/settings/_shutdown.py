@@ -3,6 +3,8 @@
 from microos._base.fields import Section
 from microos.settings._types import Delay, Seconds
 
+DEFAULT_GRACE_PERIOD = 25.0
+
 
 class ShutdownSettings(Section, frozen=True, kw_only=True):
     """Graceful shutdown.
@@ -13,10 +15,11 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
         60.0
     """
 
-    grace_period: Delay = 25.0
-    """The total number of seconds that a stopping node waits for calls, event handlers, leader
-    tasks and critical sections to finish. If the code that holds a lease is still running after the
-    grace period, the lease is left to expire instead of being released.
+    grace_period: Delay | None = None
+    """The total number of seconds that a stopping node waits for calls, tasks, event handlers and
+    critical sections to finish. If the code that holds a lease is still running after the grace
+    period, the lease is left to expire instead of being released. By default it is 25 seconds, but
+    when a web server stops, tasks without `at_most_once` get only about three.
     """
 
     drain_timeout: Delay | None = None
@@ -26,3 +29,7 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
 
     stall_timeout: Seconds = 30.0
     """Seconds without progress after which a stopping node abandons the data handover."""
+
+
+def grace_period_of(settings: ShutdownSettings) -> float:
+    return DEFAULT_GRACE_PERIOD if settings.grace_period is None else settings.grace_period

@@ -22,7 +22,7 @@ from microos.settings import Settings, TraceSettings
 from microos.task._assignments import Assignment
 from microos.task._commands import AttemptOutcome
 from microos.task._context import AppOrigin
-from microos.task._loaded_code import ModuleStamp
+from microos.task._loaded_code import ModuleFile
 
 LENGTH = Struct(">I")
 
@@ -63,6 +63,8 @@ class ChildService(NamedTuple):
 class ChildApplication:
     """How a child loads the application."""
 
+    name: str
+    """Its name in `ps`, which is that of its first service."""
     services: list[ChildService]
     middleware: bytes
     """A pickled list, which can only be loaded once the application can be imported."""
@@ -72,8 +74,12 @@ class ChildApplication:
     uses_django: bool
     origins: list[AppOrigin]
     """What else to import or to call, so that the web application is set up."""
-    code: dict[str, ModuleStamp]
+    code: dict[str, ModuleFile]
     """What the worker has loaded, by module name."""
+    directory: str
+    """The worker's working directory, in which each task starts."""
+    secret_keys: tuple[str, ...]
+    """The worker's `secret_key_digests`."""
     trace: TraceSettings
     test_run: RunOrigin | None = field(default_factory=current_test_run)
     """The parent's test run, so that nodes which the task opens stay out of live clusters too."""

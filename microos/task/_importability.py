@@ -18,6 +18,8 @@ from traceback import walk_stack
 from types import FrameType, ModuleType
 from typing import Any, Literal, NoReturn
 
+from microos._base import platform
+from microos._base.secret_keys import secret_key_digests
 from microos._base.telemetry.log_record import log_event
 from microos._endpoints.remote import DECLARATION
 from microos._kernel.execution.current_node import lazy_substitutes
@@ -57,6 +59,7 @@ def describe_application(
     uses_django = _should_set_up_django()
 
     return ChildApplication(
+        name=kernel.local.service,
         services=child_services,
         middleware=_pickle_middleware(middleware, first_task),
         front_end=_front_end_of(adapter),
@@ -64,6 +67,8 @@ def describe_application(
         uses_django=uses_django,
         origins=origins,
         code=loaded_code(),
+        directory=platform.working_directory(),
+        secret_keys=secret_key_digests(),
         trace=kernel.settings.trace,
     )
 

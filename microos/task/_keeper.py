@@ -24,19 +24,22 @@ INTERRUPT_SIGNAL = signal.SIGXCPU
 """Makes a child unwind its task. The usual signals control servers, and may reach every process."""
 
 
-def fork_under_keeper(lifeline: int) -> None:
+def fork_under_keeper(lifeline: int, application: str = "") -> None:
     """Turn this process into a keeper, and return only in its child, with all signals blocked.
 
     Args:
         lifeline: The descriptor of the socket that leads to the pool.
+        application: The name that `ps` shows for both processes.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     os.setpgid(0, 0)
     platform.adopt_orphans()
+    platform.set_process_title("keeper", application)
     keeper_end, child_end = socket.socketpair()
     child_pid = os.fork()
     if child_pid == 0:
         keeper_end.close()
+        platform.set_process_title("task", application)
         # A session would do as well as a group, but Linux may share the CPU equally among sessions
         # (see "autogroup" in sched(7)), so that each child would get as much as a whole web server.
         os.setpgid(0, 0)

@@ -25,7 +25,7 @@ from microos.task._child_messages import (
     take_frame,
 )
 
-_PROLOGUE = "import gc, sys; sys.path[:] = sys.argv[2:]; fds = [*map(int, sys.argv[1].split())]; "
+_PROLOGUE = "import gc, sys; sys.path[:] = sys.argv[3:]; fds = [*map(int, sys.argv[1].split())]; "
 
 # Our modules live as long as the process does, and searching them for garbage would take a tenth of
 # its startup time.
@@ -34,7 +34,7 @@ _IMPORT = "gc.disable(); import microos._node.task_process as t; gc.freeze(); gc
 FORK_SERVER = f"{_PROLOGUE}{_IMPORT}t.run_fork_server(*fds)"
 
 SPAWNED_CHILD = (
-    f"{_PROLOGUE}import microos.task._keeper as k; k.fork_under_keeper(fds[1]); "
+    f"{_PROLOGUE}import microos.task._keeper as k; k.fork_under_keeper(fds[1], sys.argv[2]); "
     f"{_IMPORT}t.run_child(fds)"
 )
 
@@ -64,16 +64,8 @@ class ChildLauncher:
 
     def adopt(self, server: socket.socket) -> None:
         """Use a fork server that is running already."""
-        if self._server is not None:
-            self._server.close()  # This makes it exit.
         server.setblocking(False)
         self._server = server
-
-    def reload(self) -> None:
-        """Load a new fork server. If that fails, the current one remains in use."""
-        if self._should_fork and self._loading is None:
-            self._loading = trio.Event()
-            self._kernel.tasks.spawn(partial(self._run_server, self._loading))
 
     def stop_forking(self, obstacle: str) -> None:
         self._should_fork = False
@@ -81,13 +73,15 @@ class ChildLauncher:
 
     async def launch(self, descriptors: Sequence[int]) -> ChildFailed | None:
         """Start a keeper and its child, or return why not. If this is cancelled, neither exists."""
-        if self._should_fork and self._loading is None and self._try_fork(descriptors):
+        if self._try_fork(descriptors):
             return None
-        self.reload()
+        if self._should_fork and self._loading is None:
+            self._loading = trio.Event()
+            self._kernel.tasks.spawn(partial(self._run_server, self._loading))
         if self._loading is not None:
             await self._loading.wait()
         if not self._should_fork:
-            keeper = await _start_python(SPAWNED_CHILD, descriptors)
+            keeper = await _start_python(SPAWNED_CHILD, descriptors, self._application.name)
             self._kernel.tasks.spawn(partial(_collect, keeper))
         elif not self._try_fork(descriptors):
             return self._failure or ChildFailed("the fork server has exited", "")
@@ -109,7 +103,9 @@ class ChildLauncher:
             server, server_end = socket.socketpair()
             close_in_children(server, socket.socket.close)
             with server, server_end:
-                process = await _start_python(FORK_SERVER, [server_end.fileno()])
+                process = await _start_python(
+                    FORK_SERVER, [server_end.fileno()], self._application.name
+                )
                 server_end.close()
                 self._failure = await self._load(server, process)
                 if self._failure is None and self._should_fork:
@@ -158,8 +154,8 @@ async def _ask(server: socket.socket, message: object) -> object:
     return None
 
 
-async def _start_python(program: str, descriptors: Sequence[int]) -> trio.Process:
-    arguments = [" ".join(map(str, descriptors)), *map(str, sys.path)]
+async def _start_python(program: str, descriptors: Sequence[int], application: str) -> trio.Process:
+    arguments = [" ".join(map(str, descriptors)), application, *map(str, sys.path)]
     return await trio.lowlevel.open_process(
         [*python_command(), "-c", program, *arguments],
         stdin=subprocess.DEVNULL,

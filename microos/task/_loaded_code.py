@@ -1,30 +1,38 @@
-"""Remembers which code this process has loaded, so that its tasks never run anything newer.
+"""Remembers which code this process has loaded, so that its tasks get no other before a reload.
 
-Between `git pull` and the restart, the files are ahead of the server and of its database schema.
-Python keeps no record of what it has read, so we stamp the files while the application is being
+Between `git pull` and the reload, the files are ahead of the server and of its database schema.
+Python keeps no record of what it has read, so we hash the files while the application is being
 imported. Opening the node would be too late: a lazy node opens at the first request, and
 `gunicorn --preload` forks workers with the old code for as long as it runs.
+
+Only a file's contents count, so reinstalling or touching it changes nothing.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from hashlib import sha256
-from math import inf
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from xxhash import xxh3_64_hexdigest
+
 from microos._base.exceptions import is_microos_module
 
+HASHED_MAX = 1 << 20
+"""How many bytes of a file are hashed along with its size. A compiled library can be huge."""
 
-class ModuleStamp(NamedTuple):
+_STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
+
+
+class ModuleFile(NamedTuple):
     path: str
-    version: str
-    """Changes with the file. It is empty if we can't tell which version was loaded."""
+    digest: str
+
+    def has_changed(self) -> bool:
+        return _digest(self.path) != self.digest
 
 
 class CodeChanged(BaseException):
@@ -37,49 +45,40 @@ class CodeChanged(BaseException):
         )
 
 
-_stamps: dict[str, tuple[object, ModuleStamp | None]] = {}
-"""Each module's `__spec__`, which a reload replaces, and its stamp if it has a file."""
-
-_stamped_at = inf
-"""When `remember_code` last ran, as Unix time."""
+_loaded: dict[str, tuple[object, ModuleFile | None]] = {}
+"""Each module's `__spec__`, which `importlib.reload` replaces, and its file if that matters."""
 
 
 def remember_code(importing: str = "") -> None:
-    """Stamp the modules that are new. Call this while the application is being imported.
+    """Hash the modules that are new. Call this while the application is being imported.
 
     Args:
         importing: The module that declares a task. Only its first declaration costs anything.
     """
-    global _stamped_at
-    if importing and _is_stamped(importing, sys.modules.get(importing)):
-        return
-    _stamp_new_modules(unchanged_since=inf)
-    _stamped_at = time.time()
+    if not (importing and _is_known(importing, sys.modules.get(importing))):
+        _add_new_modules(with_libraries=True)
 
 
-def loaded_code() -> dict[str, ModuleStamp]:
-    """Return the stamps of this process's modules, apart from the standard library."""
-    # These modules may have been imported at any time since the last stamps were taken.
-    _stamp_new_modules(unchanged_since=_stamped_at)
-    return {name: stamp for name, (_, stamp) in _stamps.copy().items() if stamp is not None}
+def loaded_code() -> dict[str, ModuleFile]:
+    """Return the files of the application's modules, and of the libraries that its tasks import."""
+    # What the server and the node have imported since then varies from one worker to the next.
+    _add_new_modules(with_libraries=False)
+    return {name: file for name, (_, file) in _loaded.copy().items() if file is not None}
 
 
-def release_of(code: dict[str, ModuleStamp]) -> list[tuple[str, ModuleStamp]]:
-    """Return the stamps that the workers of one release have in common.
+def release_of(code: dict[str, ModuleFile]) -> list[ModuleFile]:
+    """Return the libraries in `code`, and all of the application's files as they are now.
 
-    Servers and microos load their submodules on demand, and an upgrade rewrites a whole package.
-    Whether microos loads LMDB or h11 depends on what a worker finds in its directory or cluster.
+    The latter include what only a task imports, and which no worker may ever load.
     """
-    return [
-        (name, stamp)
-        for name, stamp in sorted(code.items())
-        if not (_is_library(name, stamp.path) and name.rpartition(".")[0] in code)
-        and name not in ("h11", "lmdb")
-    ]
+    libraries = {file for name, file in code.items() if _is_library(name, file.path)}
+    directories = {os.path.dirname(file.path) for file in code.values() if file not in libraries}
+    paths = {path for each in directories for path in _sources_in(os.path.realpath(each))}
+    return sorted([*libraries, *(ModuleFile(path, _digest(path)) for path in paths)])
 
 
 @contextmanager
-def only_importing(code: dict[str, ModuleStamp]) -> Iterator[None]:
+def only_importing(code: dict[str, ModuleFile]) -> Iterator[None]:
     """Raise `CodeChanged` if this process loads or has loaded another version of a module."""
     guard = _ImportGuard(code)
     sys.meta_path.insert(0, guard)
@@ -89,42 +88,43 @@ def only_importing(code: dict[str, ModuleStamp]) -> Iterator[None]:
         sys.meta_path.remove(guard)
     # The guard misses what was imported before it, and a name that now leads to another file.
     remember_code()
-    for name, stamp in loaded_code().items():
-        if name in code and stamp.version != code[name].version:
-            raise CodeChanged(stamp.path)
+    for name, file in loaded_code().items():
+        if name in code and file.digest != code[name].digest:
+            raise CodeChanged(file.path)
 
 
-def require_unchanged(name: str, code: dict[str, ModuleStamp]) -> None:
-    """Raise `CodeChanged` if a module's file no longer matches its stamp."""
-    stamp = code.get(name)
-    if stamp is not None and _stamp(name, stamp.path, unchanged_since=inf) != stamp:
-        raise CodeChanged(stamp.path)
+def require_unchanged(name: str, code: dict[str, ModuleFile]) -> None:
+    """Raise `CodeChanged` if a module's file is no longer the one that was loaded."""
+    if name in code and code[name].has_changed():
+        raise CodeChanged(code[name].path)
 
 
 class _ImportGuard:
     """Checks a module before it runs, because even an import may write to a database."""
 
-    def __init__(self, code: dict[str, ModuleStamp]) -> None:
+    def __init__(self, code: dict[str, ModuleFile]) -> None:
         self._code = code
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         require_unchanged(name, self._code)
 
 
-def _stamp_new_modules(unchanged_since: float) -> None:
+def _add_new_modules(*, with_libraries: bool) -> None:
     for name, module in sys.modules.copy().items():
-        if _is_stamped(name, module):
+        # Our own `__init__.py` has the version, and so stands for the rest of microos.
+        is_exempt = name.startswith("microos.") or name.partition(".")[0] in sys.stdlib_module_names
+        if is_exempt or _is_known(name, module):
             continue
         attributes = _attributes(module)
         path = attributes.get("__file__")
-        stamp = None
-        if isinstance(path, str) and name.partition(".")[0] not in sys.stdlib_module_names:
-            stamp = _stamp(name, path, unchanged_since)
-        _stamps[name] = attributes.get("__spec__"), stamp
+        if isinstance(path, str) and (with_libraries or not _is_library(name, path)):
+            digest = _digest(path)
+            file = ModuleFile(os.path.abspath(path), digest) if digest else None
+            _loaded[name] = attributes.get("__spec__"), file
 
 
-def _is_stamped(name: str, module: object) -> bool:
-    return name in _stamps and _stamps[name][0] is _attributes(module).get("__spec__")
+def _is_known(name: str, module: object) -> bool:
+    return name in _loaded and _loaded[name][0] is _attributes(module).get("__spec__")
 
 
 def _attributes(module: object) -> dict[str, Any]:
@@ -134,18 +134,21 @@ def _attributes(module: object) -> dict[str, Any]:
 
 
 def _is_library(name: str, path: str) -> bool:
-    return is_microos_module(name) or "/site-packages/" in path or "/dist-packages/" in path
+    is_installed = "/site-packages/" in path or "/dist-packages/" in path
+    return is_installed or is_microos_module(name) or path.startswith(_STANDARD_LIBRARY)
 
 
-def _stamp(name: str, path: str, unchanged_since: float) -> ModuleStamp | None:
-    path = os.path.abspath(path)
+def _sources_in(directory: str) -> Iterator[str]:
+    """Yield the Python files in a directory, and in the packages below it."""
+    for parent, children, names in os.walk(directory):
+        children[:] = [each for each in children if os.path.exists(f"{parent}/{each}/__init__.py")]
+        yield from (f"{parent}/{name}" for name in names if name.endswith(".py"))
+
+
+def _digest(path: str) -> str:
     try:
-        status = os.stat(path)
-        if unchanged_since < status.st_ctime <= time.time():
-            return ModuleStamp(path, "")
-        if _is_library(name, path) or not path.endswith(".py"):  # Reading these takes too long.
-            return ModuleStamp(path, f"{status.st_size} {status.st_mtime_ns}")
-        with open(path, "rb") as file:
-            return ModuleStamp(path, sha256(file.read()).hexdigest()[:16])
+        with open(path, "rb", buffering=0) as file:
+            size = os.fstat(file.fileno()).st_size
+            return xxh3_64_hexdigest(file.read(min(size, HASHED_MAX)), seed=size)
     except OSError:
-        return None  # It is in an archive, for example.
+        return ""  # It is in an archive, for example.

@@ -25,7 +25,8 @@ _Outcome = tuple[Any, BaseException | None]
 class MainThread:
     """Takes functions from the node's thread. Create it in the main thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, working_directory: str) -> None:
+        self._working_directory = working_directory
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._is_in_task = False
         self._is_interrupted = False
@@ -81,6 +82,8 @@ class MainThread:
 
     def _call_interruptibly(self, function: Callable[[], Any]) -> Any:
         signal.signal(INTERRUPT_SIGNAL, self._interrupt)  # An earlier task may have replaced it.
+        with suppress(OSError):  # If it has been deleted, a view has no use of it either.
+            os.chdir(self._working_directory)
         try:
             self._is_in_task = True
             if self._is_interrupted:  # The signal has overtaken the assignment.

@@ -128,18 +128,11 @@ class ProcessPool:
             observe = self.kernel.runtime.observe
             log_event(observe, "info", "task.child_recycled", reason=reason, memory=memory)
         is_stopping = self.kernel.shutdown.leases.stopping.is_reached
-        if reason or child.is_ending or child.is_outdated or is_stopping:
+        if reason or child.is_ending or is_stopping:
             child.retire()
         else:
             child.idle_since = self._clock.now()
             self._idle.append(child)
-
-    def replace_children(self) -> None:
-        """Let no existing child start another attempt, and import the application anew."""
-        self.launcher.reload()
-        self._retire_idle()
-        for child in self._children:
-            child.is_outdated = True
 
     async def _retire_unused(self) -> None:
         while True:
@@ -244,8 +237,6 @@ class _Child:
         """The exit status, which is the negated signal number if it was killed."""
         self.is_ending = False
         """Whether the child has been retired or killed."""
-        self.is_outdated = False
-        """Whether the child is to be retired after its current attempt."""
         self.has_exited = trio.Event()
         """Set once the process has exited, and all of its messages have been handled."""
         self.idle_since = 0.0

@@ -134,7 +134,10 @@ class TaskWorker:
         self._news_wait = trio.CancelScope()
         self._standings: dict[str, Standing] | None = None
         """What `stand_in` was last given, if it has been called."""
+        self._repeatable: dict[Attempt, None] = {}
+        """The running attempts whose tasks may start over."""
         eligibility.on_change(self._on_standing_changed)
+        self._leases.tasks_due.on_reached(self._interrupt_repeatable)
 
     @property
     def is_idle(self) -> bool:
@@ -154,6 +157,12 @@ class TaskWorker:
     def _on_standing_changed(self) -> None:
         self._is_standing_outdated = True
         self._news_wait.cancel()
+
+    def _interrupt_repeatable(self) -> None:
+        for attempt in self._repeatable:
+            attempt.stop(f"the web server of {self._kernel.name} was stopped")
+            if isinstance(attempt, LocalAttempt) and attempt.is_blocking:
+                self._leases.abandon(attempt)  # The thread ends with the process.
 
     async def run(self) -> None:
         """Stay registered until the node stops, and then wait for the last outcomes."""
@@ -312,6 +321,8 @@ class TaskWorker:
             attempt = self._children.attempt(function, assignment, listener)
         else:
             attempt = LocalAttempt(self._store, function, assignment, listener)
+        if not function.endpoint.options.at_most_once:
+            self._repeatable[attempt] = None
         self._track(registration, assignment, attempt, jobs)
 
     def _track(
@@ -338,6 +349,7 @@ class TaskWorker:
             else:
                 end = await attempt.run()
         finally:
+            self._repeatable.pop(attempt, None)
             self._leases.drop(attempt)  # `_track` has held this, to make a shutdown wait for us.
 
         # Whatever a cancelled task raises on its way out is not worth reporting.

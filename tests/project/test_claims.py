@@ -30,6 +30,7 @@ from microos.monitor._snapshot import DATA_LOSS_WINDOW
 from microos.ring.coordination import FORWARD_AFTER
 from microos.ring.store import FILL_SHARE, TOMBSTONE_SHARE
 from microos.rpc import peer_clock
+from microos.settings._shutdown import grace_period_of
 from microos.task._cron_ticker import CLOCK_CORRECTION
 
 ROOT = Path(__file__).parents[2]
@@ -213,7 +214,7 @@ def test_the_numbers_in_the_guarantees_match_the_code() -> None:
         f"differ by {DerivedTimeouts.clock_drift_max:.0%} or more",
         f"up to {ANNOUNCE_DELAY * 1000:g} ms of lag on a voter or a learner, "
         f"and about {BATCH_INTERVAL} s",
-        f"`shutdown.grace_period` ({lan.shutdown.grace_period:g} s)",
+        f"`shutdown.grace_period` ({grace_period_of(lan.shutdown):g} s)",
         f"`node.draining` every {WORDS[REPORT_INTERVAL]} seconds",
         f"`shutdown.stall_timeout` ({lan.shutdown.stall_timeout:g} s)",
         f"exceed the limit by {1 / FILL_SHARE:.0%}",

@@ -146,6 +146,7 @@ EXEMPT = {
     "task/_importability.py": ("*", "inspects the real process; simulated tasks have no children"),
     "_node/task_runner.py": ("*", "a real process"),
     "_node/startup/runner.py": ("*", "a real process"),
+    "_base/secret_keys.py": ("*", "only real web applications declare a key"),
     "task/_fork_server.py": ("*", "a real process"),
     "task/_keeper.py": ("*", "a real process"),
     "task/_launcher.py": ("*", "real child processes"),

@@ -1,7 +1,10 @@
 import os
 from pathlib import Path
 
-BASE_DIR = Path(__file__).resolve().parents[1]
+# The data lives outside the code, so that no deployment replaces it. systemd sets this variable.
+STATE_DIR = Path(os.environ.get("STATE_DIRECTORY") or Path.home() / "guestbook-data")
+STATE_DIR.mkdir(parents=True, exist_ok=True)
+
 SECRET_KEY = os.environ.get("SECRET_KEY", "only for this example")
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "mysite.urls"
@@ -16,7 +19,7 @@ INSTALLED_APPS = [
 ]
 
 # These four settings take the place of Redis and Celery.
-MICROOS = {"DATA_DIR": BASE_DIR / "data"}
+MICROOS = {"DATA_DIR": STATE_DIR / "microos"}
 CACHES = {"default": {"BACKEND": "microos.integrations.django.MicroosCache"}}
 SESSION_ENGINE = "microos.integrations.django"
 CHANNEL_LAYERS = {"default": {"BACKEND": "microos.integrations.channels.MicroosChannelLayer"}}
@@ -34,5 +37,5 @@ POSTGRESQL = {
     "NAME": os.environ.get("PGDATABASE"),
     "OPTIONS": {"pool": True},
 }
-SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db.sqlite3"}
+SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": STATE_DIR / "db.sqlite3"}
 DATABASES = {"default": POSTGRESQL if "PGDATABASE" in os.environ else SQLITE}

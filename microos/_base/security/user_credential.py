@@ -31,6 +31,7 @@ from pathlib import Path
 from microos._base.codec import encode
 from microos._base.limits import KEY_SIZE
 from microos._base.platform import ROOT, temporary_directories
+from microos._base.security.paths import why_untrusted
 
 CREDENTIAL_FILE = "credential"
 HTTP_KEY_FILE = "http-key"
@@ -92,7 +93,8 @@ class UserCredential:
     def refresh(self) -> None:
         """Read the keys from their files, and generate those that are missing."""
         directories = [*self._private_directories(), *self._usable_data_dir()]
-        newest_first = dict.fromkeys([*_stored_keys(directories, CREDENTIAL_FILE), *self._keys])
+        stored = [*_stored_keys(directories, CREDENTIAL_FILE), *self._borrowed_keys()]
+        newest_first = dict.fromkeys([*stored, *self._keys])
         self._keys = list(newest_first)[:KEYS_MAX]
 
     def nonce(self) -> bytes:
@@ -126,6 +128,18 @@ class UserCredential:
 
     def _private_directories(self) -> list[Path]:
         return [each for each in self.runtime_directories if make_private(each)]
+
+    def _borrowed_keys(self) -> list[bytes]:
+        """Let root join another user's application, without writing to its data directory."""
+        directory = self.data_dir
+        if os.geteuid() != ROOT or directory is None or is_own_data_dir(directory):
+            return []
+        if why_untrusted(directory):
+            return []
+        with suppress(OSError):
+            if key := _private_key(directory / CREDENTIAL_FILE, _user_of(directory)):
+                return [key]
+        return []
 
     def _usable_data_dir(self) -> list[Path]:
         if self.data_dir is not None and is_own_data_dir(self.data_dir):
@@ -163,11 +177,11 @@ def is_private(directory: Path) -> bool:
         status = directory.lstat()
     except OSError:
         return False
-    return stat.S_ISDIR(status.st_mode) and _is_ours_alone(status)
+    return stat.S_ISDIR(status.st_mode) and _is_private_to(os.geteuid(), status)
 
 
-def _is_ours_alone(status: os.stat_result) -> bool:
-    return status.st_uid == os.geteuid() and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+def _is_private_to(user: int, status: os.stat_result) -> bool:
+    return status.st_uid == user and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
 
 def is_own_data_dir(directory: Path) -> bool:
@@ -175,9 +189,31 @@ def is_own_data_dir(directory: Path) -> bool:
     # A container's volume often belongs to root. Root itself must keep out of other users'
     # directories, where it would replace the owner's key with one that the owner can't read.
     try:
+        if os.geteuid() == ROOT:
+            return _user_of(directory) == ROOT
         return directory.stat().st_uid in (os.geteuid(), ROOT)
     except OSError:
         return False
+
+
+def _user_of(directory: Path) -> int:
+    """Return a data directory's owner or, if that is root, the user who has run a node in it."""
+    owner = directory.stat().st_uid
+    if owner == ROOT:
+        with suppress(FileNotFoundError):
+            return (directory / "lock").lstat().st_uid
+    return owner
+
+
+def _private_key(path: Path, user: int) -> bytes | None:
+    """Return the key in a file, provided that it is complete and only `user` has access to it."""
+    if not stat.S_ISREG(path.lstat().st_mode):
+        return None
+    # Check the open file, because the name may lead elsewhere by now.
+    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        key = file.read(KEY_SIZE + 1)
+        is_valid = _is_private_to(user, os.fstat(file.fileno())) and len(key) == KEY_SIZE
+    return key if is_valid else None
 
 
 def _read_key(path: Path) -> bytes | None:
@@ -187,12 +223,8 @@ def _read_key(path: Path) -> bytes | None:
     truncated.
     """
     try:
-        if stat.S_ISREG(path.lstat().st_mode):
-            # Check the open file, because the name may lead elsewhere by now.
-            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-                key = file.read(KEY_SIZE + 1)
-                if _is_ours_alone(os.fstat(file.fileno())) and len(key) == KEY_SIZE:
-                    return key
+        if key := _private_key(path, os.geteuid()):
+            return key
     except FileNotFoundError:
         return None
     except PermissionError:

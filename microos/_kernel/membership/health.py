@@ -62,6 +62,8 @@ class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
     has_failed: bool = False
     """Whether the node is stopping because it has failed, or its `open` block has raised."""
     cpu: CpuSupply = ""
+    process: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    """`daemon`, `agent`, `worker`, `runner`, `task` or `script`. A simulated node has none."""
 
     def for_service(self, service: str) -> Health:
         """Return the health of one of the node's services."""
@@ -150,6 +152,10 @@ class HealthAnnouncer:
     def set_has_events(self) -> None:
         """Announce that this client takes part in platform events (`monitor/_own_events.py`)."""
         self._announce(has_events=True)
+
+    def set_process(self, role: str) -> None:
+        """Announce what kind of process runs this node."""
+        self._announce(process=role)
 
     def set_cpu(self, supply: CpuSupply) -> None:
         """Announce whether this process lacks CPU time."""

@@ -20,6 +20,7 @@ import msgspec
 from microos._base.telemetry.log_record import log_event
 from microos.errors import ShutdownError
 from microos.settings import ShutdownSettings
+from microos.settings._shutdown import grace_period_of
 
 FIRST_REPORT_DELAY = 0.5
 """Seconds before progress is first logged, so that a quick shutdown logs nothing."""
@@ -135,7 +136,7 @@ class HandoverTracker:
         if limit is not None and now >= self._started_at + limit:
             return "timeout"
         if any(backlog.is_in_use for backlog in self._current.values()):
-            now -= self._settings.grace_period  # Waiting for application code isn't a stall.
+            now -= grace_period_of(self._settings)  # Waiting for application code isn't a stall.
         return "stalled" if now >= self._advanced_at + self._settings.stall_timeout else ""
 
     def conclude(self, node_name: str, reason: str) -> ShutdownError | None:

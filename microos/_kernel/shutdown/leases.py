@@ -25,6 +25,9 @@ from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.runtime import Runtime
 from microos.settings import Settings
 
+WEB_TASK_GRACE = 2.5
+"""Seconds for the tasks of a web server that stops, whose site is down until they have ended."""
+
 
 class ShutdownPhase:
     """A stage of the shutdown. Reaching it cancels the operations that are registered with it."""
@@ -63,12 +66,16 @@ class LeaseTracker:
         self._settings = settings
         self._quorum_check = quorum_check
         self.stopping = ShutdownPhase()
+        self.tasks_due = ShutdownPhase()
+        """Reached ahead of the grace period's end if a web server is waiting (`hurry_tasks`)."""
         self.closed = ShutdownPhase()
         self.overdue = ShutdownPhase()
         """Reached when the grace period expires while application code is still running."""
         self.has_code_ended = False
         """Whether all code running under a lease finished before the node shut down."""
         self._held: dict[object, tuple[str, NodeSession]] = {}
+        self._abandoned: set[object] = set()
+        """The owners in `_held` that the shutdown doesn't wait for."""
         self._unsettled: dict[object, None] = {}
         self._changed = trio.lowlevel.ParkingLot()
 
@@ -79,6 +86,20 @@ class LeaseTracker:
     def drop(self, owner: object) -> None:
         """Record that the code has finished, or that its lease is lost."""
         del self._held[owner]
+        self._changed.unpark_all()
+
+    def hurry_tasks(self, stopped_at: float) -> None:
+        """Give tasks only `WEB_TASK_GRACE`, unless the user has chosen a grace period.
+
+        Args:
+            stopped_at: When the web server began to stop, on the node's clock.
+        """
+        if self._settings.shutdown.grace_period is None:
+            self._clock.call_at(stopped_at + WEB_TASK_GRACE, self.tasks_due.reach)
+
+    def abandon(self, owner: object) -> None:
+        """End the grace period for code that can't be interrupted, such as a thread."""
+        self._abandoned.add(owner)
         self._changed.unpark_all()
 
     def expect_release(self, owner: object) -> None:
@@ -107,12 +128,12 @@ class LeaseTracker:
             with self._clock.timeout_at(deadline):
                 await self._wait_ended()
                 # If the deadline has passed, `drain_calls` may have had to cancel handlers.
-                has_ended = self._clock.now() < deadline
+                has_ended = self._clock.now() < deadline and not self._held
         finally:
             self._expire()
             if not has_ended:
                 self.overdue.reach()
-        await self._wait_released(deadline)
+        await self._wait_released(deadline if has_ended else self._clock.now())
 
     async def _wait_released(self, grace_ends_at: float) -> None:
         now = self._clock.now()
@@ -129,10 +150,10 @@ class LeaseTracker:
         # locks. Wait only for the current holders, because two threads that take turns holding a
         # lock could otherwise delay shutdown indefinitely.
         for owner in list(self._held):
-            while owner in self._held:
+            while owner in self._held and owner not in self._abandoned:
                 await self._changed.park()
         self.closed.reach()
-        while self._held:
+        while not self._abandoned.issuperset(self._held):
             await self._changed.park()
 
     def _expire(self) -> None:

@@ -31,6 +31,7 @@ from microos._kernel.telemetry import NodeTelemetry
 from microos._kernel.transport import NodeTransport
 from microos.errors import ShutdownError
 from microos.gossip.diagnostics import LeaveCompleted
+from microos.settings._shutdown import grace_period_of
 
 POLL_INTERVAL = 0.05
 """Seconds between polls of the handovers."""
@@ -94,7 +95,7 @@ class ShutdownSequence:
         """Set if the node abandoned a handover that could have succeeded."""
         self.has_successor = False
         """Whether an agent will restart this node from its files after it has stopped."""
-        self.grace_period = local.settings.shutdown.grace_period
+        self.grace_period = grace_period_of(local.settings.shutdown)
         """Seconds for application code. A companion only gets what its workers have left."""
         self.is_leaving = False
         """Whether the node has been told to leave the cluster permanently."""

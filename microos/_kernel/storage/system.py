@@ -290,6 +290,9 @@ def claim_directory(path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     _require_trusted(path)  # Someone else may have created it first.
     _refuse_root_in_foreign_directory(path)
+    with suppress(OSError):
+        if not any(path.iterdir()):  # Otherwise, this could hide the user's own files from git.
+            (path / ".gitignore").write_text("*\n")
 
 
 def _require_trusted(path: Path) -> None:

@@ -1,9 +1,9 @@
 """Decides how long a companion runs, and lets the last worker of a stopping server wait for it.
 
-A companion runs while another process uses it, or a server that has used it may start another
-worker. Such a server runs none of our code, and once it exits, a container or systemd kills what is
-left. Its last worker therefore *dismisses* the companions, and stays until each has exited or said
-that it `outlives` the server.
+A companion runs while another process uses it, and for a while longer if a server that has used it
+may start another worker. Such a server runs none of our code, and once it exits, a container or
+systemd kills what is left. Its last worker therefore *dismisses* the companions, and stays until
+each has exited or said that it `outlives` the server.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import WorkerRegistration, WorkerRegistry
 from microos.errors import ShutdownError
+from microos.settings._shutdown import grace_period_of
 
 POLL_INTERVAL = 0.25
 """Seconds between a companion's checks of whether it is still needed, unless all is idle."""
@@ -25,6 +26,9 @@ EXIT_POLL_INTERVAL = 0.05
 
 LINGER = 5.0
 """Seconds that a companion waits for a process manager to replace users that were all killed."""
+
+UNUSED_TIMEOUT = 15.0
+"""Seconds that it waits for the next worker of a running server, which may have moved elsewhere."""
 
 
 class CompanionLifetime:
@@ -48,12 +52,14 @@ class CompanionLifetime:
         """The servers that may start another user."""
         self._unused_at = inf
         """When we found that nobody needs this companion, or infinity while somebody does."""
+        self._deserted_at = inf
+        """When we found that at most other companions use this one, or infinity."""
         self._terminate_at = inf
         self._pacer = ReadPacer(kernel)
 
     def terminate(self) -> None:
         """Handle SIGTERM, which has usually reached the users too, so they get to finish first."""
-        grace_period = self._kernel.settings.shutdown.grace_period
+        grace_period = grace_period_of(self._kernel.settings.shutdown)
         self._terminate_at = min(self._terminate_at, self._clock.now() + grace_period)
         self._pacer.notify()
 
@@ -92,11 +98,19 @@ class CompanionLifetime:
         else:
             self._unused_at = min(self._unused_at, self._clock.now())
 
+        # A runner waits for the next worker too, and the two waits shouldn't add up.
+        if all(each.is_companion for each in active):
+            self._deserted_at = min(self._deserted_at, self._clock.now())
+        else:
+            self._deserted_at = inf
+
     def _shorten_grace_period(self, users: Sequence[WorkerRegistration]) -> None:
         """Count it from the server's stop, because the server only allows for one such period."""
         shutdown = self._kernel.shutdown
         used = max((each.grace_used for each in users), default=0.0)
         shutdown.grace_period = max(0.0, shutdown.grace_period - used)
+        if any(each.is_web and each.phase == "dismissing" for each in users):
+            shutdown.leases.hurry_tasks(stopped_at=self._clock.now() - used)
 
     def _reason_to_stop(self, users: Sequence[WorkerRegistration]) -> str:
         own = self._registry.own
@@ -112,9 +126,14 @@ class CompanionLifetime:
         if not (active or self._servers) and (is_told_to_stop or now > self._unused_at + LINGER):
             return "unused"
 
-        # The old workers have to go first. Otherwise, one of them might start the replacement.
-        setups = [each.setup for each in active if each.role == "worker"]
-        if own.is_member and setups and own.setup not in setups:
+        # A runner applies this timeout itself, because it first finishes its tasks.
+        if own.is_member and not active and now > self._deserted_at + UNUSED_TIMEOUT:
+            return "unused"
+
+        # The agent must be one that a current worker could have started. The old workers have to go
+        # first, or else one of them might start the replacement.
+        wanted = [(each.setup, each.inheritance) for each in active if each.role == "worker"]
+        if own.is_member and wanted and (own.setup, own.inheritance) not in wanted:
             return "outdated"
         if now > self._terminate_at and not any(each.phase == "stopping" for each in active):
             return "terminated"
@@ -172,7 +191,7 @@ async def dismiss_companions(
         return
 
     settings = kernel.settings.shutdown
-    deadline = clock.now() + settings.grace_period + settings.stall_timeout
+    deadline = clock.now() + grace_period_of(settings) + settings.stall_timeout
     grace_used = clock.now() - kernel.members.shutdown_started_at
     await registry.update(phase="dismissing", grace_used=grace_used)
     while awaited := await _awaited_companions(registry):

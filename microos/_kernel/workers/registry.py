@@ -42,12 +42,16 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     """Identifies the server's main process, or else this process. A companion has its starter's."""
     is_supervised: bool = False
     """Whether that server would replace this process."""
-    generation: int = 0
-    """Changes with each reload of the server. If reloads can't be detected, this is the PID."""
+    is_web: bool = False
+    """Whether that server is a web server."""
     ends_with_server: bool = False
     """Whether the server's exit gets everything killed that it has started, as in a container."""
     setup: dict[str, str] = {}
     """The version of microos, and a digest of each setting or section that concerns the member."""
+    inheritance: str = ""
+    """A digest of what else an agent would get from this process, such as its release and log."""
+    secret_keys: tuple[str, ...] = ()
+    """A digest of the web application's `SECRET_KEY`, and of each of its fallbacks."""
 
     is_member: bool = False
     """Whether the process holds the directory, and runs its member."""
@@ -66,7 +70,9 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     task_group: str = ""
     """Set if a runner runs the worker's `def` tasks. Unlike `runner`, it survives a deployment."""
     runner: str = ""
-    """The name of that runner, once the worker's node has opened. A runner has its own."""
+    """The name of that runner, once the worker's node has opened. A runner has its own, until
+    another has replaced it.
+    """
     standings: dict[str, tuple[int, str, float]] = {}
     """For the runner, the `Standing` of each of the worker's services."""
     task_modules: tuple[str, ...] = ()

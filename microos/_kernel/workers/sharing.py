@@ -173,7 +173,7 @@ class DirectorySharing:
                 await pacer.pause(others if is_routine else None, REFRESH_INTERVAL, timeout)
 
     def _report_hung_companions(self, live: Sequence[WorkerRegistration]) -> None:
-        """Name those that gossip has given up on. They keep their locks, so none is replaced."""
+        """Name those that gossip has given up on. Only a new server replaces them."""
         now = self._clock.now()
         members = self._kernel.members.all()
         alive = {each.node_id for each in members if each.state is MemberState.ALIVE}
@@ -191,7 +191,7 @@ class DirectorySharing:
                     "node.process_hung",
                     role=each.role,
                     pid=each.pid,
-                    advice="it isn't responding; resume it, or kill it to have it replaced",
+                    advice="it isn't responding; resume it, kill it, or restart the server",
                 )
 
     def _use_as_seeds(self, processes: Sequence[WorkerRegistration]) -> None:
@@ -266,7 +266,15 @@ class DirectorySharing:
 
     def _announce_replacement(self, clients: Sequence[WorkerRegistration]) -> None:
         shutdown = self._kernel.shutdown
-        shutdown.has_successor = any(each.phase == "open" for each in clients)
+        own = self._registry.own
+        if clients:
+            shutdown.has_successor = any(each.phase == "open" for each in clients)
+        else:
+            # The server's next worker may be slow to start, and will expect the data to be there.
+            is_servers_agent = own.role == "agent" and own.is_supervised
+            shutdown.has_successor = is_servers_agent and self._registry.is_server_running(
+                own.server
+            )
         # Even a client that is stopping starts an agent, so that it can finish its requests.
         is_needed = any(each.has_node for each in clients)
         self._kernel.members.adverts.set_replaceable(is_needed and not shutdown.is_leaving)

@@ -51,7 +51,8 @@ def agent_of(
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(VARIABLE_PREFIX)
     }
-    return Companion(registry.directory, "agent", agent.main, environment, server_pid)
+    application = role or registry.directory.name
+    return Companion(registry.directory, "agent", application, agent.main, environment, server_pid)
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,7 @@ class _Agent:
                 settings=self.settings,
                 observe=make_observer(None),
                 role=self.role,
+                process="agent",
                 is_application=application_check(self.settings, is_script=is_for_script),
                 disk=disk,
                 registry=registry,

@@ -4,8 +4,8 @@
            ◀── None once it has registered, or an exception ──
 
 The worker locks a file and the companion inherits that lock, so however many workers find it
-missing, only one starts it. It inherits nothing else but the server's output, and least of all a
-listening socket. `_kernel/workers/lifetime.py` decides when it stops.
+missing, only one starts it. It inherits no other open file but the server's output, and least of
+all a listening socket. `_kernel/workers/lifetime.py` decides when it stops.
 """
 
 from __future__ import annotations
@@ -22,18 +22,21 @@ import threading
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import trio
 
+from microos._base import platform
 from microos._base.app_server import SERVER_SIGNALS
 from microos._base.forks import close_in_children
 from microos._base.interpreter import python_command
 from microos._base.telemetry.log_record import log_event
 from microos._base.version import microos_version
 from microos._kernel.kernel import Kernel
-from microos._kernel.net.local import WORKERS_DIRECTORY
+from microos._kernel.net.local import NAME, WORKERS_DIRECTORY, listener_pid
 from microos._kernel.workers.lifetime import CompanionLifetime
+from microos._kernel.workers.registry import WorkerRegistration, WorkerRegistry
 from microos._kernel.workers.siblings import UninheritedFile
 from microos.errors import MicroosError, SettingsError, UnavailableError
 
@@ -41,10 +44,17 @@ BOOTSTRAP = (
     "import gc, pickle, sys; gc.disable(); sys.path[:] = pickle.load(sys.stdin.buffer); "
     "from microos._node.startup.companion import main; main()"
 )
-"""The companion's program. Its arguments are a name for `ps`, and the descriptor of its lock."""
+"""The companion's program. Its arguments are its name, the application, and its lock."""
 
 START_TIMEOUT = 300
 """Seconds after which a companion that hangs while starting is killed, to free its lock."""
+
+HUNG_CHECKS = 100
+HUNG_CHECK_INTERVAL = 0.1
+"""A companion hangs if it shows no sign of life in so many checks, so many seconds apart.
+
+We count checks rather than seconds, because the whole machine may have been paused in between.
+"""
 
 CompanionMain = Callable[[Callable[[], object]], None]
 """Runs in the companion, and calls its argument once it has started. It must be picklable."""
@@ -55,6 +65,7 @@ class Companion:
 
     Args:
         name: Distinguishes it from the directory's other companions.
+        application: Its name in `ps`.
         server_pid: The main process of this worker's server, if it has one.
     """
 
@@ -62,12 +73,14 @@ class Companion:
         self,
         directory: Path,
         name: str,
+        application: str,
         main: CompanionMain,
         environment: Mapping[str, str],
         server_pid: int | None,
     ) -> None:
-        self._lock_path = directory / WORKERS_DIRECTORY / f"{name}.lock"
+        self._lock_path = lock_path(directory, name)
         self._name = name
+        self._application = application
         self._main = main
         self._environment = environment
         self._server_pid = server_pid
@@ -97,7 +110,9 @@ class Companion:
             channel = self._spawn(lock.number)
 
         with channel, channel.makefile("rb") as responses:
-            messages = (list(map(str, sys.path)), microos_version(), self._main)
+            # A symlink such as `current` may lead to another release by the time of a late import.
+            paths = [os.path.realpath(each) if os.path.exists(each) else each for each in sys.path]
+            messages = (paths, microos_version(), self._main)
             with suppress(BrokenPipeError):  # It has given up early, and its response says why.
                 channel.sendall(b"".join(map(pickle.dumps, messages)))
             error = pickle.load(responses)
@@ -105,7 +120,8 @@ class Companion:
             raise error
 
     def _spawn(self, lock: int) -> socket.socket:
-        command = [*python_command(), "-c", BOOTSTRAP, f"microos-{self._name}", str(lock)]
+        arguments = [f"microos-{self._name}", self._application, str(lock)]
+        command = [*python_command(), "-c", BOOTSTRAP, *arguments]
         ours, theirs = socket.socketpair()
         for end in (ours, theirs):
             end.setblocking(True)  # The application may have set a default timeout.
@@ -135,6 +151,39 @@ class Companion:
         with suppress(OSError):
             return self._server_pid is not None and os.getpgid(self._server_pid) == os.getpgrp()
         return False
+
+
+def lock_path(directory: Path, name: str) -> Path:
+    return directory / WORKERS_DIRECTORY / f"{name}.lock"
+
+
+async def kill_if_hung(
+    companion: WorkerRegistration, registry: WorkerRegistry, observe: Callable[[str, object], None]
+) -> None:
+    """Kill a companion that an earlier server has left behind, unless it shows a sign of life.
+
+    Silence would prove nothing, because a companion that is starved or is restoring its data is
+    silent too. Such a process uses CPU time, however, or at least waits for a CPU or a disk.
+    """
+    own = registry.own
+    if companion.server == own.server or companion.pid_namespace != own.pid_namespace:
+        return
+    read_cpu_time = partial(trio.to_thread.run_sync, platform.cpu_time_if_asleep, companion.pid)
+    cpu_time = await read_cpu_time()
+    for _ in range(HUNG_CHECKS):
+        if companion.is_member:
+            # A connection wakes an idle agent, so that the server needn't wait for its next timer.
+            await trio.to_thread.run_sync(listener_pid, registry.directory / NAME)
+        if cpu_time is None or await read_cpu_time() != cpu_time:
+            return
+        await trio.sleep(HUNG_CHECK_INTERVAL)
+
+    with suppress(OSError):  # Another worker has been faster.
+        os.kill(companion.pid, signal.SIGKILL)
+        log_event(
+            observe, "warning", "node.hung_process_killed", role=companion.role, pid=companion.pid
+        )
+    await trio.sleep(HUNG_CHECK_INTERVAL)  # Its locks are released as it dies.
 
 
 class _Starter:
@@ -199,7 +248,9 @@ async def wait_for_end(
 
 def main() -> None:
     """Run the companion that the worker describes."""
-    lock = UninheritedFile.adopt(int(sys.argv[2]))  # noqa: F841 - it is held until the exit
+    name, application, descriptor = sys.argv[1:]
+    platform.set_process_title(name.split("-")[1], application)
+    lock = UninheritedFile.adopt(int(descriptor))  # noqa: F841 - it is held until the exit
     # Unlike `SIG_IGN`, a handler isn't inherited by the programs that this process runs.
     for number in SERVER_SIGNALS:
         signal.signal(number, lambda *_: None)

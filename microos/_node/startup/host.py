@@ -17,13 +17,14 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from microos._base import forks, platform
+from microos._base.app_server import AppServer
 from microos._base.clock import SystemClock, next_second
 from microos._base.security.access import POLICY_LOAD_TIMEOUT
 from microos._base.security.user_credential import is_own_data_dir
@@ -51,14 +52,14 @@ from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.startup.build import open_in_runtime
 from microos._node.startup.member_backups import MemberBackups
-from microos._node.startup.supervision import keep_the_site_up
+from microos._node.startup.supervision import hurry_tasks_if_site_stops, keep_the_site_up
 from microos.errors import (
     MicroosError,
     NoMemberError,
     NoQuorumError,
     UnavailableError,
 )
-from microos.gossip.diagnostics import MemberReaped
+from microos.gossip.diagnostics import MemberJoined, MemberLeft, MemberReaped
 from microos.log._output import log_node_event
 from microos.log._repeats import SUMMARY_INTERVAL, repeats
 from microos.service._service import Service
@@ -87,6 +88,10 @@ class NodePlan:
     middleware: Sequence[Callable[..., Any]] = ()
     role: str = ""
     """The start of a generated name. Defaults to the name of the first service."""
+    process: str
+    """The role that `microos members` shows (`HealthAdvert.process`)."""
+    web_server: AppServer | None = None
+    """The server whose restart this node's tasks would delay."""
     is_stray: Callable[[], bool] = lambda: False
     """See `Destination.is_stray`."""
     is_application: Callable[[], bool] = lambda: True
@@ -187,24 +192,44 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
                     yield node
             finally:
                 kernel.tasks.spawn(keep_the_site_up)
+                if plan.web_server is not None and features.task_worker is not None:
+                    kernel.tasks.spawn(
+                        partial(hurry_tasks_if_site_stops, kernel, plan.web_server, plan.registry)
+                    )
 
 
-def make_observer(observe: Callable[[str, object], None] | None) -> Callable[[str, object], None]:
+def make_observer(
+    observe: Callable[[str, object], None] | None, *, logs_neighbors: bool = False
+) -> Callable[[str, object], None]:
     """Return an observer that records diagnostic events for `node.logs`.
 
     If `observe` is given, the observer also forwards each event to that callback. Otherwise, it
     logs the events that are relevant to operators.
+
+    Args:
+        logs_neighbors: Whether those include the arrivals and departures of this machine's other
+            processes. Under a server, each recycled worker would cause a line in every other one.
     """
     converter = DiagnosticConverter()
+    own_hosts = cache(platform.interface_addresses)
+    neighbors: set[str] = set()
+
+    def is_routine(event: object) -> bool:
+        if logs_neighbors or not isinstance(event, MemberJoined | MemberLeft):
+            return False
+        if isinstance(event, MemberJoined) and event.address.host in ("::1", *own_hosts()):
+            neighbors.add(event.node_id)
+        return event.node_id in neighbors
 
     def report(source: str, event: object) -> None:
         if observe is not None:
             observe(source, event)
         record = converter.record_of(source, event)
         if record is not None:
-            log_node_event(record, emit=observe is None)
+            log_node_event(record, emit=observe is None and not is_routine(event))
         elif isinstance(event, MemberReaped):
             converter.forget(event.node_id)
+            neighbors.discard(event.node_id)
 
     return report
 
@@ -327,11 +352,12 @@ def _keep_in_use_if_code_runs(kernel: Kernel, plan: NodePlan) -> None:
 
 def _attach_to_process(node: Node, plan: NodePlan) -> None:
     """Set up what only a real process has, as opposed to a simulated one."""
+    features_of(node).kernel.members.health.set_process(plan.process)
     features_of(node).task_store.is_stray = plan.is_stray
     features_of(node).application_finder.is_application = plan.is_application
     settings = plan.settings
     if plan.is_directory_client and settings.data_dir is not None:
-        backups = MemberBackups(settings.data_dir.absolute(), settings.cluster)
+        backups = MemberBackups(settings.data_dir.resolve(), settings.cluster)
         features_of(node).kernel.member_backups = backups
     is_first_node_of_process = not current.nodes
     if is_first_node_of_process:

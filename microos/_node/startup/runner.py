@@ -1,8 +1,10 @@
 """A worker's side of the task runner, which runs the `def` tasks of workers that come and go.
 
-The worker names the runner that it needs after its own code and settings, and starts it whenever it
-is missing. The two only talk through the worker's registration. `_node/task_runner.py` is the
-runner's program.
+The worker names the runner that it needs, and starts it whenever it is missing. The two only talk
+through the worker's registration. `_node/task_runner.py` is the runner's program.
+
+A runner keeps its code, so tasks get new code only when the name changes. A reload of the server
+changes it, and recycling a worker doesn't. Where we can't tell those apart, the files decide.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,8 +30,9 @@ from microos._base.telemetry.log_record import log_event
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import WorkerRegistration
 from microos._kernel.workers.sharing import RETRY_DELAY, START_BACKOFF
+from microos._kernel.workers.siblings import live_processes
 from microos._node.features import Features
-from microos._node.startup.companion import Companion
+from microos._node.startup.companion import Companion, kill_if_hung
 from microos._node.startup.host import NodePlan
 from microos.errors import MicroosError
 from microos.log._output import ConsoleSetup, console_setup
@@ -78,29 +81,63 @@ class RunnerUser:
         self._plan = plan
         self._registry = plan.registry
         self._server_pid = None if server is None else server.pid
+        self._generation = None if server is None else server.generation
         self._environment = dict(os.environ)
         self._origins = _served_modules(uses_django=self._pool.application.uses_django)
-        self._name = self._runner_name()
+        self._name = ""
         self._changed = trio.Event()
         self._starting = trio.Lock()
 
     def start(self) -> None:
         self._eligibility.on_change(self._wake)
-        self._kernel.tasks.spawn(self._publish_changes)
-        self._kernel.tasks.spawn(self._keep_alive)
+        self._kernel.tasks.spawn(self._run)
         self._kernel.shutdown.on_stop(self._finish_starting)
 
-    def _runner_name(self) -> str:
+    async def _run(self) -> None:
         own = self._registry.own
+        live = await trio.to_thread.run_sync(live_processes, self._registry.directory)
+        runners = [each for each in live if each.role == "runner"]
+        self._name = await trio.to_thread.run_sync(self._choose_name, runners)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._publish_changes)
+            nursery.start_soon(self._keep_alive)
+            for runner in runners:
+                if runner.task_group == own.task_group:
+                    nursery.start_soon(kill_if_hung, runner, self._registry, self._plan.observe)
+
+    def _choose_name(self, runners: Sequence[WorkerRegistration]) -> str:
+        own = self._registry.own
+        settings = self._kernel.settings
+        identity = (
+            own.task_group,
+            own.server if own.is_supervised else "",
+            self._generation or self._contents(),
+            # With other settings, the runner might not even be able to join the cluster.
+            (own.setup, own.secrets, settings.task, settings.config.namespace),
+        )
+        name = f"runner-{sha256(repr(identity).encode()).hexdigest()[:12]}"
+
+        ours = [
+            each
+            for each in runners
+            if (each.server, each.task_group) == (own.server, own.task_group)
+        ]
+        running = [each.runner for each in ours if each.runner]
+        if not running or name in running:
+            return name
+        # With `gunicorn --preload`, even a reload keeps the old code. If that is no longer on disk,
+        # a new runner couldn't load it, and all tasks would wait.
+        is_code_gone = any(file.has_changed() for file in self._pool.application.code.values())
+        return running[0] if is_code_gone else name
+
+    def _contents(self) -> object:
+        """Return what tells one deployment from the next, if the server doesn't reveal reloads."""
         application = self._pool.application
-        code = release_of(application.code)
         options = [(each.endpoint.name, each.endpoint.options) for each in self._functions]
-        namespace = self._kernel.settings.config.namespace
-        settings = (own.setup, own.secrets, self._kernel.settings.task, namespace)
         # A reload may bring new variables, but a process manager sets some for each worker.
-        environment = sorted(self._environment.items()) if own.is_supervised else None
-        identity = (own.task_group, code, application.services, options, settings, environment)
-        return f"runner-{sha256(repr(identity).encode()).hexdigest()[:12]}"
+        is_supervised = self._registry.own.is_supervised
+        environment = sorted(self._environment.items()) if is_supervised else None
+        return release_of(application.code), application.services, options, environment
 
     def _wake(self) -> None:
         self._changed.set()
@@ -157,7 +194,12 @@ class RunnerUser:
             if not stopping.is_reached and self._registry.own.runner:
                 setup = self._setup()
                 runner = Companion(
-                    setup.directory, self._name, setup.main, self._environment, self._server_pid
+                    setup.directory,
+                    self._name,
+                    setup.child.application.name,
+                    setup.main,
+                    self._environment,
+                    self._server_pid,
                 )
                 await runner.start()
 

@@ -1,6 +1,7 @@
 """Finds a process's place in a directory that it may share: as the member, or as a client of it.
 
 under a server, or with `agent`   a client; the member is the agent, which it starts if need be
+an application's script           the same, because its server may start at any time
 any other first process           the member
 any other further process         a client, which starts the agent if the member goes away
 """
@@ -9,9 +10,11 @@ from __future__ import annotations
 
 import hashlib
 import os
-from contextlib import AsyncExitStack
+import sys
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 
 import msgspec
@@ -19,15 +22,18 @@ import trio
 
 from microos._base import app_server, platform
 from microos._base.app_server import AppServer
+from microos._base.secret_keys import check_secret_keys, secret_key_digests
 from microos._base.security.keyring import parse_keys
 from microos._base.telemetry.log_record import log_event
+from microos._base.test_runs import current_test_run
 from microos._base.version import microos_version
 from microos._kernel.net import wire
-from microos._kernel.net.local import WORKERS_DIRECTORY
+from microos._kernel.net.local import WORKERS_DIRECTORY, sockets
 from microos._kernel.storage.files import storage_error
 from microos._kernel.workers.registry import WorkerRegistration
 from microos._kernel.workers.sharing import POLL_INTERVAL, may_start_agent
 from microos._kernel.workers.siblings import (
+    SERVED,
     SiblingRegistry,
     live_processes,
     parent_server,
@@ -35,7 +41,7 @@ from microos._kernel.workers.siblings import (
     temporary_directory,
 )
 from microos._node.startup.agent import agent_of
-from microos._node.startup.companion import Companion
+from microos._node.startup.companion import Companion, kill_if_hung
 from microos._node.startup.host import NodePlan
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.settings import Settings
@@ -67,11 +73,14 @@ async def enter_shared_directory(
         MicroosError: Whatever keeps the agent from starting.
     """
     settings = plan.settings
-    wants_agent = settings.agent or server is not None
+    wants_agent = settings.agent or server is not None or _is_applications_script(plan)
     try:
         registry = await trio.to_thread.run_sync(_choose_registry, plan, server)
         if registry is None:
             return None
+        if settings.data_dir is not None:
+            plan = replace(plan, credential_dir=registry.directory)
+            await trio.to_thread.run_sync(_warn_if_moved, plan, registry)
         entering = registry.enter(holds="never" if wants_agent else "if_first")
         disk = await stack.enter_async_context(entering)
     except OSError as error:
@@ -79,6 +88,12 @@ async def enter_shared_directory(
         return None  # A node must be able to restart on a full disk, even if only on its own.
     if disk is not None:
         return replace(plan, registry=registry, disk=disk)
+
+    others = await registry.read()
+    workers = [each for each in others.live if each.role == "worker"]
+    check_secret_keys([key for each in workers for key in each.secret_keys], plan.observe)
+    if registry.own.role == "worker" and others.member and others.member.role == "agent":
+        await kill_if_hung(others.member, registry, plan.observe)
 
     role = plan.services[0].name if plan.services else plan.role
     agent = agent_of(registry, settings, role, None if server is None else server.pid)
@@ -114,11 +129,57 @@ async def enter_runner_directory(
     return replace(plan, registry=registry, is_server_stopping=is_stopping)
 
 
+def _is_applications_script(plan: NodePlan) -> bool:
+    """Return whether this is something like a cron job, which mustn't hold a site's data.
+
+    Every request would otherwise wait whenever the script holds its GIL.
+    """
+    data_dir = plan.settings.data_dir
+    if plan.services or data_dir is None or current_test_run() is not None:
+        return False
+    has_web_application = bool(plan.role)
+    return has_web_application or os.path.exists(data_dir / SERVED)
+
+
+def _warn_if_moved(plan: NodePlan, registry: SiblingRegistry) -> None:
+    """Warn if an application starts in a new directory while it is still running in another."""
+    own = registry.own
+    if own.role != "worker" or os.path.exists(registry.directory / SERVED):
+        return
+    # The sockets of the user's members are symlinks into their data directories.
+    in_use = {path.resolve().parent for path in sockets(own.cluster) if path.is_symlink()}
+    for old in sorted(in_use - {registry.directory}):
+        processes = live_processes(old)
+        is_same_server = own.is_supervised and any(each.server == own.server for each in processes)
+        has_our_services = any(set(each.services) & set(own.services) for each in processes)
+        # With seeds, a second server on the machine is simply one more member.
+        is_next_release = not plan.settings.seeds and _differ_in_one_name(old, registry.directory)
+        if is_same_server or (has_our_services and is_next_release):
+            log_event(
+                plan.observe,
+                "warning",
+                "node.data_dir_changed",
+                old=str(old),
+                new=str(registry.directory),
+                advice=(
+                    "the new directory lacks the old one's sessions, tasks and keys; if this is a "
+                    "new release, keep `data_dir` outside the code, and move the old one there"
+                ),
+            )
+
+
+def _differ_in_one_name(first: Path, second: Path) -> bool:
+    """Return whether two paths are related like `releases/1/data` and `releases/2/data`."""
+    return sum(one != other for one, other in zip_longest(first.parts, second.parts)) == 1
+
+
 def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistry | None:
     settings = plan.settings
     own = _registration(plan, server)
     if settings.data_dir is not None:
-        return SiblingRegistry(settings.data_dir.absolute(), own, is_temporary=False)
+        # The path may lead through a symlink in a release, which will be deleted one day.
+        directory = Path(os.path.realpath(settings.data_dir))
+        return SiblingRegistry(directory, own, is_temporary=False)
 
     # Without `data_dir`, only the children of one process share a directory.
     bind, _ = port_ranges(settings)
@@ -139,6 +200,7 @@ def _registration(plan: NodePlan, server: AppServer | None) -> WorkerRegistratio
     settings = plan.settings
     keys = parse_keys(settings.secret) if settings.secret else ()
     server_pid = os.getpid() if server is None else server.pid
+    is_script = not plan.services and server is None
     return WorkerRegistration(
         pid=os.getpid(),
         protocol=wire.VERSION,
@@ -147,14 +209,32 @@ def _registration(plan: NodePlan, server: AppServer | None) -> WorkerRegistratio
         cluster=settings.cluster,
         secrets=tuple(_digest(key) for key in keys),
         services=tuple(sorted(service.name for service in plan.services)),
-        role="worker" if plan.services or server is not None else "script",
+        role="script" if is_script else "worker",
         server=server_id(server_pid),
         is_supervised=server_pid != os.getpid(),
-        generation=(server and server.generation) or os.getpid(),
-        ends_with_server=_is_main_process(server_pid),
+        is_web=plan.web_server is not None,
+        # Whoever has run a script waits until nothing holds its output open.
+        ends_with_server=is_script or _is_main_process(server_pid),
         setup=_setup_of(settings),
+        inheritance="" if is_script else _inheritance(),
+        secret_keys=secret_key_digests(),
         task_group=_task_group(plan) if plan.wants_runner else "",
     )
+
+
+def _inheritance() -> str:
+    """Identify the files, the priority and the output that an agent would get from this process."""
+    release = [
+        os.path.realpath(__file__),
+        os.path.realpath(sys.prefix),
+        platform.working_directory(),
+    ]
+    priority = os.getpriority(os.PRIO_PROCESS, 0)
+    outputs = []
+    for descriptor in (1, 2):
+        with suppress(OSError):  # It is closed.
+            outputs.append(os.fstat(descriptor).st_ino)
+    return _digest(repr((release, priority, outputs)).encode())
 
 
 def _task_group(plan: NodePlan) -> str:
@@ -193,7 +273,7 @@ def _raise_unless_disk_may_be_full(error: OSError, settings: Settings) -> None:
             "set TMPDIR to a writable directory",
             reason="failed",
         ) from error
-    folder = settings.data_dir.absolute() / WORKERS_DIRECTORY
+    folder = Path(os.path.realpath(settings.data_dir), WORKERS_DIRECTORY)
     if isinstance(error, PermissionError) and Path(error.filename or "").is_relative_to(folder):
         # Without a registration, this worker would lock its siblings out.
         raise storage_error(error, WORKERS_DIRECTORY) from error

@@ -11,17 +11,22 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
 from microos._base import app_server
+from microos._base.app_server import AppServer
 from microos._base.telemetry.log_record import record
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.kernel import Kernel
 from microos._node.internals import features_of
 from microos.log._output import log_node_event
+
+if TYPE_CHECKING:
+    from microos._kernel.workers.siblings import SiblingRegistry
 
 LIFETIME_MIN = 5.0
 """Seconds after opening before a node is replaced, so that a lasting fault causes no tight loop."""
@@ -35,6 +40,29 @@ async def keep_the_site_up() -> None:
     await trio.sleep(DRAIN_PATIENCE)
     with app_server.replacement_running():
         await trio.sleep_forever()
+
+
+async def hurry_tasks_if_site_stops(
+    kernel: Kernel, server: AppServer, registry: SiblingRegistry | None
+) -> None:
+    """During a worker's shutdown, cut its own tasks short unless it is only being replaced."""
+    stopped_at = kernel.runtime.clock.now()
+    while True:
+        await trio.sleep(DRAIN_PATIENCE)
+        with suppress(OSError):  # The registrations are unreadable.
+            if await _is_site_down(server, registry):
+                kernel.shutdown.leases.hurry_tasks(stopped_at)
+                return
+
+
+async def _is_site_down(server: AppServer, registry: SiblingRegistry | None) -> bool:
+    registered: set[int] = set()
+    if registry is not None:
+        workers = [each for each in (await registry.read()).live if each.role == "worker"]
+        if any(each.server == registry.own.server and each.phase == "open" for each in workers):
+            return False
+        registered = registry.recent_pids
+    return await trio.to_thread.run_sync(server.is_stopping, registered, abandon_on_cancel=True)
 
 
 def supervise(node: Any, replace: Callable[[], object]) -> None:

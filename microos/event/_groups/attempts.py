@@ -39,6 +39,7 @@ from microos.event._record import (
 )
 from microos.event._topic import DurableSubscription
 from microos.rpc.messages import JSON
+from microos.settings._shutdown import grace_period_of
 
 CLEANUP_TIMEOUT = 5.0
 """Seconds that a consumer waits for its cancelled handlers to exit, in case their cleanup hangs."""
@@ -384,7 +385,7 @@ class AttemptRunner:
 
     async def _wait_for_shutdown(self) -> None:
         """Wait until the node begins to stop, but for no longer than its grace period."""
-        until = self.now() + self._kernel.settings.shutdown.grace_period
+        until = self.now() + grace_period_of(self._kernel.settings.shutdown)
         with self._leases.stopping.cancels():
             await self._clock.sleep_until(until)
 

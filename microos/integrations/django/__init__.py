@@ -1,7 +1,7 @@
 """The Django app, which runs a node in each process, and Django's backends on top of that node.
 
 INSTALLED_APPS = [..., "microos.integrations.django"]
-MICROOS = {"DATA_DIR": BASE_DIR / "data"}
+MICROOS = {"DATA_DIR": "/var/lib/mysite"}
 
 CACHES = {"default": {"BACKEND": "microos.integrations.django.MicroosCache"}}
 SESSION_ENGINE = "microos.integrations.django"

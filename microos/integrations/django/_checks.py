@@ -79,5 +79,5 @@ def check_storage(**options: Any) -> list[checks.CheckMessage]:
     if settings.data_dir or settings.seeds or settings.node:
         return []
     problem = "there is no data directory, so a restart loses the queued tasks and the sessions"
-    hint = 'Set MICROOS = {"DATA_DIR": BASE_DIR / "data"}, or the variable MICROOS_DATA_DIR.'
+    hint = 'Set MICROOS = {"DATA_DIR": "/var/lib/mysite"}, or the variable MICROOS_DATA_DIR.'
     return [checks.Warning(problem, hint, id="microos.W002")]

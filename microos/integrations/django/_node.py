@@ -150,12 +150,12 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         """Return the settings for a command or a script.
 
         With only a data directory, `find_cluster` makes the process a client of the server in it.
-        While the server is stopped, as during `migrate`, the process opens the directory itself.
+        While the server is stopped, as during `migrate`, the process starts an agent.
         """
         must_search = bool(self._command) and settings.data_dir is None
         if settings.seeds or must_search:
             return settings.replace(client=True)
-        return settings
+        return settings if settings.data_dir is None else settings.replace(agent=True)
 
 
 def all_services() -> list[Service]:

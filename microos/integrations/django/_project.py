@@ -69,7 +69,7 @@ def _project_package() -> str:
 def _given_options() -> dict[str, Any]:
     given = getattr(django_settings, "MICROOS", {})
     if not isinstance(given, Mapping):
-        example = '{"DATA_DIR": BASE_DIR / "data"}'
+        example = '{"DATA_DIR": "/var/lib/mysite"}'
         raise SettingsError([f"expected a dictionary such as {example}, got {given!r}"])
     return _with_lowercase_names(given)
 

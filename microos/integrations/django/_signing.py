@@ -12,8 +12,8 @@ _logger = logging.getLogger("django.security.SuspiciousOperation")
 
 
 def signed_bucket(name: str, **options: bool) -> SignedBucket:
-    return SignedBucket(name, _secret_keys, _logger, **options)
+    return SignedBucket(name, secret_keys, _logger, **options)
 
 
-def _secret_keys() -> list[str | bytes]:
+def secret_keys() -> list[str | bytes]:
     return [conf.settings.SECRET_KEY, *conf.settings.SECRET_KEY_FALLBACKS]

@@ -17,12 +17,14 @@ from types import ModuleType
 from django.apps import AppConfig
 from django.conf import settings
 
+from microos._base.secret_keys import declare_secret_keys
 from microos._base.telemetry import sentry
 from microos.errors import SettingsError
 from microos.integrations.django._checks import register_checks
 from microos.integrations.django._connections import manage_connections
 from microos.integrations.django._node import install_node
 from microos.integrations.django._project import APP, project_options
+from microos.integrations.django._signing import secret_keys
 from microos.integrations.django._testing import watch_connections
 from microos.task._cron import CronSchedule
 from microos.trace._instrumentation import instrument
@@ -41,6 +43,7 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
     def __init__(self, app_name: str, app_module: ModuleType) -> None:
         super().__init__(app_name, app_module)
         CronSchedule.default_timezone = settings.TIME_ZONE or "UTC"
+        declare_secret_keys(secret_keys)
         install_node()  # Other apps may use the cache before our `ready` is called.
         sentry.remember_scope()
         with suppress(SettingsError):  # The system checks report it.

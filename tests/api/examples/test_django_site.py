@@ -23,10 +23,10 @@ README = "examples/django_site/README.md"
 
 @pytest.fixture
 def site(tmp_path: Path, postgresql: str) -> Iterator[Site]:
-    ignored = shutil.ignore_patterns("data", "db.sqlite3")
-    shutil.copytree((ROOT / README).parent, tmp_path / "site", ignore=ignored)
+    shutil.copytree((ROOT / README).parent, tmp_path / "site")
     environment = clean_environment(README, "With gunicorn", "With PostgreSQL")
     with closing(Site(tmp_path / "site", environment)) as site:
+        site.variables["STATE_DIRECTORY"] = str(tmp_path / "state")
         site.use_postgresql(postgresql)
         yield site
 

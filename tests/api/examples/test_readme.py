@@ -86,7 +86,7 @@ def is_ready(port: str) -> bool:
 
 def test_the_web_application_keeps_its_stock_across_a_restart(folder: Folder) -> None:
     folder.install("README.md", "A web application without Redis or Celery")
-    [serve] = commands(README, "MICROOS_DATA_DIR=data uvicorn")
+    [serve] = commands(README, "MICROOS_DATA_DIR=~/shop-data uvicorn")
     orders = commands(README, "curl")
     responses = []
 

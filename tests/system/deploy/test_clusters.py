@@ -335,7 +335,7 @@ def test_the_readme_application_grows_from_one_machine_to_three(lan: Lan) -> Non
     (old, *new), _, _ = add_machines(lan)
     readme = (DEPLOY.parent / "README.md").read_text(encoding="utf-8")
     [application] = re.findall(r"(?s)```python\n(# shop.py.*?)```", readme)
-    [command] = re.findall(r"(?m)^MICROOS_DATA_DIR=data uvicorn [^#]+", readme)
+    [command] = re.findall(r"(?m)^MICROOS_DATA_DIR=~/shop-data uvicorn [^#]+", readme)
     directories = {host: volume(host, Spec.user) for host in (old, *new)}
 
     def start(host: Host, script: str) -> Container:

@@ -19,6 +19,7 @@ from microos._base import limits
 from microos._base.types import parse_port_range
 from microos._cli import daemon
 from microos.settings import Settings
+from microos.settings._shutdown import grace_period_of
 from tests.system.deploy import files
 from tests.system.deploy.files import DEPLOY, PAGE, ROOT, run
 
@@ -102,7 +103,7 @@ def test_supervisors_wait_for_the_handover() -> None:
     assert files.compose("secret")["microos-1"]["stop_grace_period"] == "10m0s"
     assert int(files.unit()["TimeoutStopSec"]) == pod["terminationGracePeriodSeconds"] == 600
     application = files.load("helm/application.yaml")["spec"]["template"]["spec"]
-    assert application["terminationGracePeriodSeconds"] > Settings().shutdown.grace_period
+    assert application["terminationGracePeriodSeconds"] > grace_period_of(Settings().shutdown)
 
 
 @pytest.mark.srv

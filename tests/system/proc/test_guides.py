@@ -176,6 +176,7 @@ def test_the_fastapi_guides_test_leaves_the_servers_data_alone(
 def test_the_django_guide_turns_a_new_project_into_a_cluster(folder: Folder) -> None:
     folder.install("docs/guides/django.md", "Django's own task API")
     del folder.environment["MICROOS_NODE"]
+    folder.environment["MICROOS_DATA_DIR"] = "data"
     folder.run("django-admin startproject mysite . && python manage.py startapp orders")
     text = (GUIDES / "django.md").read_text(encoding="utf-8")
     files = re.findall(r"```python\n# (\S+)\n(.*?)```", text, re.DOTALL)

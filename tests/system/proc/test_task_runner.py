@@ -204,7 +204,7 @@ def test_a_task_outlives_its_workers_and_the_agent_but_not_the_server(site: Site
     assert not live_processes(site.path / "data")
     wait_gone(*pids)
     assert site.log().count("web: finished old") == 1
-    assert site.log().count("task.runner_started") == 2
+    assert site.log().count("task.runner_started") == 3
 
 
 def test_a_replaced_runner_waits_rather_than_load_newer_code_than_the_server(site: Site) -> None:
@@ -212,6 +212,7 @@ def test_a_replaced_runner_waits_rather_than_load_newer_code_than_the_server(sit
     runner, child = site.begin("task")
     site.deploy("second")
     site.reload()  # With `--preload`, the new worker has the old code.
+    assert site.ask(RUN_TASK) == "site one"
 
     os.kill(runner, signal.SIGKILL)
 

@@ -40,6 +40,8 @@ class MemberStatus(Struct):
     node: str
     labels: dict[str, str]
     last_seen: float | None
+    role: str
+    """`daemon`, `agent`, `worker`, `runner`, `task` or `script`, or empty if it is unknown."""
 
 
 class NodeStatus(NodeStatistics, frozen=True, kw_only=True):
@@ -68,7 +70,7 @@ class ConsoleAccess(Struct):
     "members",
     scope="microos:node:read",
     anonymous=True,
-    show=table("name address state ready seconds last_seen node labels"),
+    show=table("name address state ready seconds last_seen role node labels"),
 )
 async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list[MemberStatus]:
     """List the cluster's members and their states.
@@ -76,6 +78,7 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
     The list shows the cluster as seen by the node that you are connected to. SECONDS is the time
     since a member's state last changed, and LAST_SEEN is the number of seconds since the last
     contact with that member. A node that restarted without its data directory is listed only once.
+    ROLE is `daemon`, `agent`, `worker`, `runner`, `task` (a child that runs tasks) or `script`.
 
     Args:
         all: Include nodes that have been replaced by a newer node with the same name.
@@ -83,6 +86,8 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
     Example:
         microos members --json
     """
+    from microos._kernel.membership.health import health_of
+
     everyone = node.members()
     # Gossip's times are on the monotonic clock, whereas heartbeats and outages have Unix times.
     now = caller.clock.now()
@@ -102,6 +107,7 @@ async def members(node: Node, *, all: bool = False, caller: AdminCaller) -> list
             ready=_readiness_of(member),
             seconds=_seconds_between(member.since, now),
             last_seen=last_seen.get(member.node_id),
+            role=health_of(member).process,
         )
 
     # Gossip may have forgotten a voter that is down, or when it went down, but the monitor hasn't.
@@ -140,6 +146,7 @@ def _forgotten_member(outage: microos.monitor.Outage) -> MemberStatus:
         node=outage.node_id,
         labels={},
         last_seen=None,
+        role="",
     )
 
 

@@ -232,6 +232,28 @@ def test_a_reload_with_other_settings_replaces_the_agent_and_keeps_the_keys() ->
     assert site.warnings == []
 
 
+@pytest.mark.parametrize("has_data_dir", [True, False])
+def test_an_unused_agent_exits_and_the_servers_next_worker_finds_its_data(
+    has_data_dir: bool,
+) -> None:
+    site = Site([0], Settings.local(), has_data_dir=has_data_dir)
+
+    async def scenario(cluster: Cluster) -> None:
+        await site.start([0])
+        await site.sessions().put("ann", "stays")
+        await cluster[0].config.set("limit", 1)
+        await site.stop(0)
+        await cluster.sleep(13.0)
+        assert site.directories[0].agent.running
+        await cluster.wait_until(lambda: not site.directories[0].agent.running, 5.0)
+
+        await site.start([0])
+        assert await site.sessions().get("ann") == "stays"
+        assert (await cluster[0].config.read_latest("limit")).value == 1
+
+    site.cluster._run(scenario)  # type: ignore[arg-type]
+
+
 def test_a_new_worker_follows_its_own_agent() -> None:
     site = Site([0, 1, 2] * 2, Settings.lan())
 

@@ -57,3 +57,10 @@ async def test_a_companion_stays_for_its_servers_successor_but_not_for_another_c
 
     assert (await watch(LAST_WORKER, successor))[0] == ""
     assert (await watch(LAST_WORKER, replace(successor, pid_namespace="other")))[0] == "unused"
+
+
+async def test_only_a_web_server_hurries_the_tasks(autojump_clock: object) -> None:
+    for is_web in (True, False):
+        _, shutdown = await watch(replace(LAST_WORKER, is_web=is_web))
+
+        assert shutdown.leases.hurry_tasks.called == is_web

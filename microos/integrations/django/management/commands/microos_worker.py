@@ -10,6 +10,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from microos._base.app_server import AppServer, declare_server
 from microos.errors import MicroosError
 from microos.integrations.django._node import project_node
 
@@ -32,6 +33,8 @@ class Command(BaseCommand):  # type: ignore[misc]
         if options["tasks"] is not None:
             # The node loads the project's settings when it opens, and variables take precedence.
             os.environ["MICROOS_TASK__ONLY"] = options["tasks"]
+        # As a server, it leaves the data to the agent, so that the site doesn't depend on it.
+        declare_server(AppServer(os.getpid(), is_web=False))
         project_node._serve(has_project_services=True)
         try:
             self._serve()
