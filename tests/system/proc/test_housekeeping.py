@@ -279,6 +279,7 @@ def test_data_in_a_release_is_reported_unless_it_is_a_symlink(site: Site, is_lin
     (site.path / "data").mkdir()
     for name in ("one", "two"):
         shutil.copytree(site.path / "shop", site.path / name / "shop")
+        (site.path / name / "manage.py").touch()
     (site.path / "one" / "data").symlink_to("../data")
     if is_linked:
         (site.path / "two" / "data").symlink_to("../data")
