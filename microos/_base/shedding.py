@@ -148,6 +148,7 @@ class Admission(msgspec.Struct, gc=False):
     _shedder: LoadShedder | None
     arrival: float
     budget: float
+    waited: float
     backlog: int
     _generation: int
 
@@ -221,10 +222,14 @@ class LoadShedder:
         """The requests per second that it has completed before, or under, the current limit."""
         self._overload: _Overload | None = None
 
-    def admit(self, now: float, budget: float, *, is_starved: bool = False) -> Admission | None:
+    def admit(
+        self, now: float, budget: float, waited: float = 0.0, *, is_starved: bool = False
+    ) -> Admission | None:
         """Admit a request that has `budget` seconds, or return None if it must be shed.
 
         Args:
+            waited: The seconds for which it has queued before we saw it. A busy event loop reads
+                its sockets late, so most of its queue is there.
             is_starved: Whether this process keeps waiting for a CPU.
         """
         if budget < TIME_MIN:
@@ -234,13 +239,13 @@ class LoadShedder:
         if self._delay:
             self._expire_evidence(now)
         if self._overload is not None:
-            if self._exceeds_limit(self._overload, now, budget):
+            if self._exceeds_limit(self._overload, now, budget, waited):
                 return None
-        elif self._delay > HARMLESS_SHARE * budget and self._would_be_late(now, budget):
-            self._begin_shedding(now, budget)
+        elif self._delay > HARMLESS_SHARE * budget and self._would_be_late(budget, waited):
+            self._begin_shedding(now, budget + waited)
             return None
         self.running += 1
-        return Admission(self, now, budget, self.running, self._generation)
+        return Admission(self, now, budget, waited, self.running, self._generation)
 
     def rejection(self) -> OverloadedError:
         """Return the error for a request that has been shed."""
@@ -274,7 +279,7 @@ class LoadShedder:
 
     # Without a limit.
 
-    def _would_be_late(self, now: float, budget: float) -> bool:
+    def _would_be_late(self, budget: float, waited: float) -> bool:
         """Return whether a new request would miss its deadline, given that there is a queue."""
         last = self._rounds[-1]
         if self.running < ROUND_REQUESTS:
@@ -282,7 +287,8 @@ class LoadShedder:
         if self._is_timing_out() and last.longest > LATE_SHARE * budget:
             return True  # Timeouts keep the backlog from growing, so the test below would miss it.
 
-        is_growing = self.running > last.backlog + 1
+        served_meanwhile = self._rate * waited
+        is_growing = self.running + served_meanwhile > last.backlog + 1
         limit = self._rate * max(budget, 2 * self._usual)
         # Random arrivals make a backlog of n vary by up to twice the square root of n.
         margin = 0.0 if self._is_ramp else 2 * sqrt(self.running)
@@ -373,7 +379,7 @@ class LoadShedder:
 
     # While shedding.
 
-    def _exceeds_limit(self, overload: _Overload, now: float, budget: float) -> bool:
+    def _exceeds_limit(self, overload: _Overload, now: float, budget: float, waited: float) -> bool:
         # Silence has to last longer, because it may only mean that the event loop was blocked.
         is_idle = not self.running and now > self._ended + 2 * self._budget
         is_over = is_idle or now > overload.calm_since + self._budget
@@ -385,7 +391,7 @@ class LoadShedder:
         if is_over or is_due:
             self._overload = None  # The evidence stays, until the next round replaces it.
             return False
-        limit = self._rate * (self._usual + self._accepted_wait(budget))
+        limit = self._rate * (self._usual + self._accepted_wait(budget + waited) - waited)
         if self.running < max(limit, LIMIT_MIN):
             overload.calm_since = min(overload.calm_since, now)
             return False
@@ -470,7 +476,7 @@ class LoadShedder:
             current.longest = latency
         if now - current.start >= ROUND_SHARE * request.budget and current.count >= ROUND_REQUESTS:
             current.end = now
-            current.budget = request.budget
+            current.budget = request.budget + request.waited
             self._end_round(current)
 
     def _is_out_of_turn(self, request: Admission) -> bool:

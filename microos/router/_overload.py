@@ -75,4 +75,6 @@ class InstanceQueue:
         # A sudden spike makes calls late before any is shed. The calls that complete have then
         # waited about as long, whereas they are as quick as ever if some handlers simply hang.
         wait = now - sent_at
-        return self._queue_time > wait / 2 and self._completed_at >= sent_at - wait
+        # A busy event loop completes its calls in batches, which are as far apart as they are slow.
+        is_recent = self._completed_at >= sent_at - max(wait, self._queue_time)
+        return self._queue_time > wait / 2 and is_recent

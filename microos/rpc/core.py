@@ -850,7 +850,8 @@ class RpcConnection:
             else:
                 del self._held[id]
                 self._set_running(id, deadline)
-                self._events.append(replace(held.event, deadline=deadline))
+                waited = max(0.0, held.frame.budget_ms / 1000.0 - (deadline - now))
+                self._events.append(replace(held.event, deadline=deadline, waited=waited))
 
     def _on_call_chunk(self, chunk: ChunkFrame, now: float) -> None:
         """Add a chunk to a call's body, and start or fail the call once it is complete or lost."""

@@ -38,6 +38,8 @@ class CallArrived(msgspec.Struct, frozen=True, gc=False):
     span: bytes = b""
     """The caller's packed span context (see `CallFrame.span`)."""
     token: str = ""
+    waited: float = 0.0
+    """The seconds by which the call is known to have been delayed, for example in our socket."""
 
 
 class CallSent(msgspec.Struct, frozen=True, gc=False):

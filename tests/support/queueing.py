@@ -92,7 +92,8 @@ class Server:
             request.outcome = "late"
             return
         shedder = self._shedders[request.endpoint]
-        request.admission = shedder.admit(self.now, budget, is_starved=self.is_starved)
+        waited = request.budget - budget
+        request.admission = shedder.admit(self.now, budget, waited, is_starved=self.is_starved)
         if request.admission is None:
             request.outcome = "shed"
         elif not request.cost:
@@ -141,10 +142,15 @@ class TimeSharing(Server):
 
 
 class EventLoop(Server):
-    """Only reads its socket again when it has run everything that it read the last time."""
+    """Only reads its socket again when it has run everything that it read the last time.
 
-    def __init__(self, seed: int, *, cancels: bool = True) -> None:
+    Args:
+        read_max: How many requests one read returns.
+    """
+
+    def __init__(self, seed: int, *, cancels: bool = True, read_max: int = 10**9) -> None:
         super().__init__(seed, 1, cancels=cancels)
+        self._read_max = read_max
         self._socket: list[Request] = []
 
     def _arrive(self, request: Request) -> None:
@@ -153,8 +159,9 @@ class EventLoop(Server):
 
     def _dispatch(self) -> None:
         super()._dispatch()
-        if not self._active:
-            unread, self._socket = self._socket, []
+        while self._socket and not self._active:
+            unread = self._socket[: self._read_max]
+            del self._socket[: self._read_max]
             for request in unread:
                 self._admit(request)
             super()._dispatch()

@@ -93,7 +93,7 @@ class HandlerSupervisor:
         admission = None
         if (shedder := self.shedders.get(call.endpoint)) is not None:
             now = self._scheduler.now()
-            admission = shedder.admit(now, call.deadline - now)
+            admission = shedder.admit(now, call.deadline - now, call.waited)
             if admission is None:
                 self.count_shed(call.endpoint)
                 load = LoadReport(in_flight=shedder.running, service_us=0)

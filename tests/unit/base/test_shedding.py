@@ -20,6 +20,7 @@ SERVERS: dict[str, Callable[[int], Server]] = {
     "pool": partial(Server, workers=1),
     "time sharing": TimeSharing,
     "event loop": EventLoop,
+    "event loop with a queue in its socket": partial(EventLoop, read_max=140),
     "web, time sharing": partial(TimeSharing, cancels=False),
     "web, event loop": partial(EventLoop, cancels=False),
 }
