@@ -54,6 +54,7 @@ class Folder:
         self.environment = {
             **os.environ,
             **environment_with().variables,
+            "HOME": str(path),
             "MICROOS_NODE": node,
             "PYTHONPATH": str(path),
             "UVICORN_TIMEOUT_WORKER_HEALTHCHECK": "60",  # It would kill a worker that is slow.

@@ -309,6 +309,7 @@ def test_the_embedded_application_survives_a_rolling_restart(lan: Lan) -> None:
         spec = Spec(
             ["sh", "-ec", files.snippet("embedded")],
             volumes={"/srv": directory},
+            environment={"HOME": "/srv"},
             directory="/srv",
             health_commands=[request(f"{host.ip}:8000", "/microos/health/ready")],
         )
@@ -344,6 +345,7 @@ def test_the_readme_application_grows_from_one_machine_to_three(lan: Lan) -> Non
         spec = Spec(
             ["sh", "-ec", script],
             volumes={"/srv": directories[host]},
+            environment={"HOME": "/srv"},
             directory="/srv",
             health_commands=[request("127.0.0.1:8000", "/microos/health/ready")],
         )
@@ -353,11 +355,11 @@ def test_the_readme_application_grows_from_one_machine_to_three(lan: Lan) -> Non
         return int(machine.run("python", "-c", PLACE_ORDER))
 
     def check_status(field: str, text: str) -> None:
-        status = json.loads(added[0].run("microos", "status", "--json", "--node", "./data"))
+        status = json.loads(added[0].run("microos", "status", "--json", "--node", "./shop-data"))
         if not re.search(text, str(status[field])):
             raise UnavailableError(str(status))
 
-    alone = start(old, f"exec env {command}")
+    alone = start(old, command.replace(" uvicorn", " exec uvicorn"))
     alone.wait_healthy()
     assert order(alone) == 99
 
@@ -372,7 +374,7 @@ def test_the_readme_application_grows_from_one_machine_to_three(lan: Lan) -> Non
     assert [order(each) for each in machines] == [97, 96, 95]
 
     old.kill_processes()
-    write = ("microos", "config", "set", "probe", "1", "--node", "./data")
+    write = ("microos", "config", "set", "probe", "1", "--node", "./shop-data")
     until(partial(added[0].run, *write), "the new machines have a leader")
     until(partial(check_status, "members_alive", "^6$"), "no call goes to the dead workers")
     assert order(added[0]) == 94
