@@ -84,6 +84,14 @@ def current_server() -> AppServer | None:
     return _servers.get(os.getpid())
 
 
+def current_web_server() -> AppServer | None:
+    """Like `current_server`, but with development servers, and without those that serve no site."""
+    server = current_server()
+    if server is None:
+        return AppServer(os.getpid()) if is_serving_web() else None
+    return server if server.is_web else None
+
+
 def is_serving_web() -> bool:
     """Return whether any web server is running in this process, even a development server."""
     if os.getpid() in _servers or is_uvicorn() or _detect_server() is not None:

@@ -29,7 +29,6 @@ import trio
 from microos._base import limits, platform
 from microos._base.app_server import SERVER_SIGNALS
 from microos._base.forks import close_in_children
-from microos._base.secret_keys import check_secret_keys
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, safe_excerpt
 from microos._base.test_runs import join_test_run
@@ -51,6 +50,7 @@ from microos._kernel.execution.portal.threads import ThreadBlock
 from microos._kernel.kernel import Kernel
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import Registrations, WorkerRegistration
+from microos._kernel.workers.secret_keys import check_secret_keys
 from microos._kernel.workers.siblings import live_processes
 from microos._node.internals import features_of
 from microos._node.node import Node

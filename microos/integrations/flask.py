@@ -11,8 +11,8 @@ from microos._base import app_server
 from microos._base.app_name import declare_web_application
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
-from microos._base.secret_keys import declare_secret_keys
 from microos._kernel.execution.current_node import nodes, using_node
+from microos._kernel.workers.secret_keys import declare_secret_keys
 from microos.errors import MicroosError
 from microos.http._health import WsgiHealthMiddleware
 from microos.integrations._frameworks import (

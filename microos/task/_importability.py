@@ -19,13 +19,13 @@ from types import FrameType, ModuleType
 from typing import Any, Literal, NoReturn
 
 from microos._base import platform
-from microos._base.secret_keys import secret_key_digests
 from microos._base.telemetry.log_record import log_event
 from microos._endpoints.remote import DECLARATION
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.execution.portal.proxy import Adapter, SameLoopAdapter
 from microos._kernel.execution.portal.threads import BlockingFrontEnd
 from microos._kernel.kernel import Kernel
+from microos._kernel.workers.secret_keys import secret_key_digests
 from microos.errors import SettingsError
 from microos.task._child_messages import ChildApplication, ChildService, ImportPath
 from microos.task._context import AppOrigin

@@ -92,7 +92,7 @@ class Server:
             request.outcome = "late"
             return
         shedder = self._shedders[request.endpoint]
-        waited = request.budget - budget
+        waited = self.now - request.sent if self._cancels else 0.0
         request.admission = shedder.admit(self.now, budget, waited, is_starved=self.is_starved)
         if request.admission is None:
             request.outcome = "shed"

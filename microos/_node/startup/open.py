@@ -14,7 +14,6 @@ When the block exits, the steps are undone in reverse order.
 from __future__ import annotations
 
 import dataclasses
-import os
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -32,7 +31,7 @@ from typing import Any, cast
 import trio
 
 from microos._base.app_name import web_application_name
-from microos._base.app_server import AppServer, current_server, is_serving_web
+from microos._base.app_server import AppServer, current_server, current_web_server
 from microos._base.telemetry import sentry
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.execution.portal.front_ends import (
@@ -167,7 +166,7 @@ def opener(
         middleware=middleware,
         role="" if services or is_daemon else web_application_name(),
         process="daemon" if is_daemon else _process_role(services, server),
-        web_server=_web_server(server) if services else None,
+        web_server=current_web_server() if services else None,
         is_stray=destination.is_stray,
         is_application=application_check(chosen, is_script=not services and not is_daemon),
         wants_runner=is_disposable and has_process_tasks(services, chosen.task),
@@ -187,12 +186,6 @@ def _process_role(services: Sequence[Service], server: AppServer | None) -> str:
     if lazy_substitutes:  # Only the processes that load an application for its tasks have these.
         return "task"
     return "worker" if services or server is not None else "script"
-
-
-def _web_server(server: AppServer | None) -> AppServer | None:
-    if server is None:
-        return AppServer(os.getpid()) if is_serving_web() else None
-    return server if server.is_web else None
 
 
 @asynccontextmanager

@@ -22,7 +22,6 @@ import trio
 
 from microos._base import app_server, platform
 from microos._base.app_server import AppServer
-from microos._base.secret_keys import check_secret_keys, secret_key_digests
 from microos._base.security.keyring import parse_keys
 from microos._base.telemetry.log_record import log_event
 from microos._base.test_runs import current_test_run
@@ -31,6 +30,7 @@ from microos._kernel.net import wire
 from microos._kernel.net.local import WORKERS_DIRECTORY, sockets
 from microos._kernel.storage.files import storage_error
 from microos._kernel.workers.registry import WorkerRegistration
+from microos._kernel.workers.secret_keys import check_secret_keys, secret_key_digests
 from microos._kernel.workers.sharing import POLL_INTERVAL, may_start_agent
 from microos._kernel.workers.siblings import (
     SERVED,

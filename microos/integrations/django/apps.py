@@ -17,8 +17,8 @@ from types import ModuleType
 from django.apps import AppConfig
 from django.conf import settings
 
-from microos._base.secret_keys import declare_secret_keys
 from microos._base.telemetry import sentry
+from microos._kernel.workers.secret_keys import declare_secret_keys
 from microos.errors import SettingsError
 from microos.integrations.django._checks import register_checks
 from microos.integrations.django._connections import manage_connections

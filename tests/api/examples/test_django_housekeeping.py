@@ -16,12 +16,13 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.api.examples.test_django_site import README, post
-from tests.api.integrations.sites import Site
+from tests.api.integrations.sites import Site, post
 from tests.support.environments import ROOT, clean_environment
 from tests.support.processes import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.alone, pytest.mark.linux("/proc")]
+
+README = "examples/django_site/README.md"
 
 ADDITIONS = {
     "mysite/settings.py": """

@@ -8,11 +8,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-import httpx
 import pytest
 from websockets.sync.client import ClientConnection, connect
 
-from tests.api.integrations.sites import Site
+from tests.api.integrations.sites import Site, post
 from tests.support.environments import ROOT, clean_environment
 from tests.support.processes import TIMEOUT
 
@@ -34,12 +33,6 @@ def site(tmp_path: Path, postgresql: str) -> Iterator[Site]:
 def command(program: str) -> str:
     (found,) = re.findall(rf"^{program} .*", (ROOT / README).read_text(), re.MULTILINE)
     return str(found)
-
-
-def post(client: httpx.Client, path: str, **form: str) -> int:
-    assert client.get(path).status_code == 200
-    form["csrfmiddlewaretoken"] = client.cookies["csrftoken"]
-    return client.post(path, data=form).status_code
 
 
 def wait_for_news(socket: ClientConnection, text: str) -> None:

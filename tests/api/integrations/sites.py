@@ -124,3 +124,9 @@ class Site:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait(TIMEOUT)
+
+
+def post(client: httpx.Client, path: str, **form: str) -> int:
+    assert client.get(path).status_code == 200
+    form["csrfmiddlewaretoken"] = client.cookies["csrftoken"]
+    return client.post(path, data=form).status_code

@@ -96,7 +96,7 @@ class Machine:
         # The guide's command, with enough patience for nine workers that start on two cores.
         script = snippet("embedded").replace("shop:app", "faulty_shop:app --no-access-log")
         script = re.sub(r"--workers \d", "--workers 3 --timeout-worker-healthcheck 20", script)
-        script = f"export PYTHONPATH=$PWD:$PYTHONPATH\n{script}"
+        script = f"export HOME=$PWD PYTHONPATH=$PWD:$PYTHONPATH\n{script}"
         self._server = self.host.spawn(
             self.host.name,
             *("sh", "-ec", f"cd {self.host.disk}\necho $$ > server\n{script}"),
@@ -110,11 +110,11 @@ class Machine:
         self._server.wait(4 * RECOVERY_MAX)
 
     def agent(self) -> str:
-        return self.host.run(f"cat {self.host.disk}/data/lock").split()[0]
+        return self.host.run(f"cat {self.host.disk}/shop-data/lock").split()[0]
 
     def processes(self) -> set[str]:
         """Return the PIDs of the agent and the workers."""
-        names = self.host.run(f"ls {self.host.disk}/data/workers || true")
+        names = self.host.run(f"ls {self.host.disk}/shop-data/workers || true")
         return set(re.findall(r"^(\d+)-", names, re.MULTILINE))
 
     def send_signal(self, number: signal.Signals, *pids: str) -> None:

@@ -24,8 +24,8 @@ from microos._base import platform
 from microos._kernel.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually
 from tests.support.servers.programs import uwsgi
+from tests.system.proc.hosts import GUNICORN, HOSTS, SETTINGS, Shop
 from tests.system.proc.machines import is_running
-from tests.system.proc.test_agent import GUNICORN, HOSTS, SETTINGS, Shop
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.linux("/proc")]
 
