@@ -14,6 +14,7 @@ sync. The settings themselves are defined in `microos/settings/`.
 import ast
 import inspect
 import math
+import os.path
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import UnionType
@@ -259,7 +260,8 @@ def _describe_range(meta: msgspec.Meta) -> str:
 
 def _as_path(kind: type, value: Any) -> Any:
     if isinstance(value, str | Path) and str(value).strip() and "\0" not in str(value):
-        return Path(value)
+        # No shell expands the `~` in a settings file, a systemd unit or a Dockerfile.
+        return Path(os.path.expanduser(value))
     raise TypeError("not a path")
 
 

@@ -482,3 +482,10 @@ def test_every_field_is_used() -> None:
 
     fields = {name.rpartition(".")[2] for name in _FIELD_TYPES}
     assert {field for field in fields if not re.search(rf"\.{field}\b", code)} == set()
+
+
+def test_a_tilde_in_the_data_directory_means_the_home_directory() -> None:
+    loaded = Settings.load(environment={"MICROOS_DATA_DIR": "~/shop-data"})
+
+    assert loaded.data_dir == Path.home() / "shop-data"
+    assert Settings(data_dir=Path("~/shop-data")).data_dir == loaded.data_dir
