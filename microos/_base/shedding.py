@@ -99,7 +99,7 @@ class _Round(msgspec.Struct, gc=False):
     longest: float = 0.0
     total_latency: float = 0.0
     budget: float = 0.0
-    """The budget of the last one."""
+    """The budget of the last one, plus the time for which it had waited before we saw it."""
     total_backlog: int = 0
 
     @property

@@ -102,3 +102,16 @@ def test_calls_that_wait_for_their_rate_limit_get_nobody_shed() -> None:
         assert await offer(node, "limited", 1, 0.0, user) == {"ok": 1}
 
     run_cluster(scenario, 2, services=Api().services)
+
+
+def test_an_overloaded_service_sheds_calls_that_have_waited_in_its_socket() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await known(cluster, 1)
+        await offer(cluster[0], "query", 30, 1.0)
+        assert (await offer(cluster[0], "query", 3 * CAPACITY * 3, 3.0))["shed"]
+
+        cluster.pause(1, 0.4)
+
+        assert await offer(cluster[0], "query", 6, 0.0) == {"ok": 2, "shed": 4}
+
+    run_cluster(scenario, 2, services=Api().services)

@@ -277,3 +277,67 @@ def test_a_few_overtaken_requests_do_not_make_a_queue_pass_for_long_polls() -> N
             heappush(running, (drained_at + retry_delay, number, admission))
 
     assert drained_at - now < 1.0
+
+
+@pytest.mark.parametrize("read_max", [20, 60, 140])
+@pytest.mark.parametrize("length", [0.001, 0.4])
+def test_a_burst_that_waits_in_the_socket_is_not_shed(
+    read_max: int, length: float, seed: int
+) -> None:
+    server = EventLoop(seed, read_max=read_max)
+    server.offer(0, 6, 10, COST)
+    for start in (2, 4):
+        server.offer(start, start + length, CAPACITY + 0.5 * CAPACITY / length, COST)
+
+    server.run()
+
+    assert tally(server.requests, "ok") == len(server.requests)
+
+
+def test_a_spike_that_waits_in_the_socket_is_shed_before_calls_are_late() -> None:
+    late = 0
+    for seed in range(4):  # A single run depends too much on where the reads happen to fall.
+        server = EventLoop(seed, read_max=140)
+        server.offer(0, 2, 0.6 * CAPACITY, COST)
+        spike = server.offer(2, 6, 3 * CAPACITY, COST)
+        server.run()
+        late += tally(spike, "late")
+
+    assert late < 40
+
+
+def just_overloaded(waited: float) -> tuple[LoadShedder, float]:
+    """Return a shedder that has just begun to shed and has no backlog, and the time."""
+    shedder = LoadShedder("")
+    queue: list[Admission] = []
+    for step in range(4 * CAPACITY):
+        now = step * COST
+        if queue:
+            queue.pop(0).end(now)
+        for _ in range(1 if now < 1 else 3):
+            admission = shedder.admit(now, 1 - waited, waited)
+            if admission is None:
+                for each in queue:
+                    each.discard()
+                return shedder, now
+            queue.append(admission)
+    raise AssertionError("nothing was shed")
+
+
+def room(shedder: LoadShedder, now: float, waited: float) -> int:
+    """Return how many of 100 simultaneous requests are admitted."""
+    return sum(shedder.admit(now, 1 - waited, waited) is not None for _ in range(100))
+
+
+def test_time_in_the_socket_counts_once_toward_the_accepted_wait() -> None:
+    prompt = room(*just_overloaded(0.0), waited=0.0)
+    delayed = room(*just_overloaded(0.0), waited=0.2)
+
+    assert prompt - delayed == pytest.approx(0.2 * CAPACITY, abs=3)
+
+
+def test_time_in_the_socket_does_not_make_shedding_end_sooner() -> None:
+    shedder, now = just_overloaded(waited=0.6)
+    assert shedder.admit(now, 1.0)
+
+    assert room(shedder, now + 0.7, waited=0.0) < 100

@@ -118,3 +118,18 @@ def test_calls_start_in_order_and_a_cancelled_one_holds_up_no_other() -> None:
     link.to_callee()
 
     assert [(type(event), event.id) for event in link.to_caller()] == [(CallArrived, behind)]
+
+
+@pytest.mark.parametrize("jump", [0.0, 3600.0], ids=["steady", "caller slept"])
+@pytest.mark.parametrize("delay", [0.0, 0.4])
+def test_a_call_says_how_long_it_has_waited(delay: float, jump: float) -> None:
+    link = Link(0.001)
+    link.callee_now += jump
+    link.call(1.0)
+
+    link.to_callee(delay)
+    events = link.to_caller()
+    link.to_callee()
+
+    [call] = [each for each in events + link.to_caller() if isinstance(each, CallArrived)]
+    assert call.waited == pytest.approx(delay, abs=0.01)
