@@ -106,7 +106,7 @@ def _parse_variable(name: str, text: str, types: Mapping[str, Any]) -> Any:
     if name in TABLES or get_origin(types.get(name)) is tuple:
         items = [item.strip() for item in text.split(",")]
         return tuple(item for item in items if item)
-    if name in ("data_dir", "secret", "shutdown.drain_timeout"):
+    if name in ("data_dir", "secret", "shutdown.drain_timeout", "shutdown.grace_period"):
         return text or None
     return text
 

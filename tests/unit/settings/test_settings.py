@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -465,10 +466,16 @@ def test_explain_describes_every_field() -> None:
     for name, kind in _SETTING_TYPES.items():
         field = name.rpartition(".")[2]
         words = describe_type(kind)
-        assert f"\n# {words[0].upper()}{words[1:]}.\n{field} = " in text or (
-            name in ("data_dir", "secret", "config.values")
-            or name in ("shutdown.drain_timeout", "task.processes")
+        line = f"# {field}" if attrgetter(name)(Settings()) is None else f"{field} = "
+        assert f"\n# {words[0].upper()}{words[1:]}.\n{line}" in text or (
+            name in ("secret", "config.values")
         )
+
+
+def test_an_empty_variable_unsets_the_grace_period() -> None:
+    chosen = Settings.load(environment={"MICROOS_SHUTDOWN__GRACE_PERIOD": ""})
+
+    assert chosen.shutdown.grace_period is None
 
 
 @pytest.mark.slow
