@@ -66,6 +66,9 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
 
     # The seeds name the cluster.
     if settings.seeds:
+        may_share = is_script and not settings.client
+        if may_share and settings.data_dir is not None and _can_only_be_joined(settings.data_dir):
+            return Destination(settings.replace(client=True))
         if is_meant_as_member and not settings.client:
             return Destination(settings)  # Such a member ignores `node`.
         # `node` must not contradict them, so its nodes are later asked which cluster they are in.

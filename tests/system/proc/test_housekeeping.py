@@ -22,7 +22,7 @@ import pytest
 
 from microos._base import platform
 from microos._kernel.workers.siblings import live_processes
-from tests.support.processes import TIMEOUT, eventually
+from tests.support.processes import TIMEOUT, eventually, free_port
 from tests.support.servers.programs import uwsgi
 from tests.system.proc.hosts import GUNICORN, HOSTS, SETTINGS, Shop
 from tests.system.proc.machines import is_running
@@ -302,18 +302,39 @@ def test_data_in_a_release_is_reported_unless_it_is_a_symlink(site: Site, is_lin
     assert bool(live_processes(site.path / "data")) == is_linked
 
 
+def unprivileged_server(site: Site) -> str:
+    # The capability lets that user read this interpreter, wherever it is installed.
+    user = "--reuid=65534 --regid=65534 --clear-groups"
+    capability = "--inh-caps=+dac_override --ambient-caps=+dac_override"
+    variables = f"-u XDG_RUNTIME_DIR TMPDIR={site.path} PYTHONDONTWRITEBYTECODE=1"
+    return f"env {variables} setpriv {user} {capability} {GUNICORN}"
+
+
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="this needs root")
 @pytest.mark.parametrize("is_roots_volume", [False, True])
 def test_root_uses_another_users_site_and_leaves_no_file(site: Site, is_roots_volume: bool) -> None:
     if is_roots_volume:
         (site.path / "data").mkdir()
-    # The capability lets that user read this interpreter, wherever it is installed.
-    user = "--reuid=65534 --regid=65534 --clear-groups"
-    capability = "--inh-caps=+dac_override --ambient-caps=+dac_override"
-    variables = f"-u XDG_RUNTIME_DIR TMPDIR={site.path} PYTHONDONTWRITEBYTECODE=1"
-    site.open(f"env {variables} setpriv {user} {capability} {GUNICORN}")
+    site.open(unprivileged_server(site))
     site.wait_ready(1)
     assert site.in_view(COUNT) == 1
 
     assert site.command(f"print({COUNT})").communicate(timeout=TIMEOUT)[0] == "2\n"
+    assert {each.lstat().st_uid for each in (site.path / "data").rglob("*")} == {65534}
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="this needs root")
+def test_a_plain_script_of_root_uses_another_users_site_that_has_seeds(site: Site) -> None:
+    port = free_port()
+    settings = {
+        "seeds": f"127.0.0.1:{port}",
+        "bind": f"127.0.0.1:{port}-{port + 9}",
+        "secret": site.start("microos keygen").communicate(timeout=TIMEOUT)[0].strip(),
+    }
+    site.open(unprivileged_server(site), **settings)
+    site.wait_ready(1)
+    assert site.in_view(COUNT) == 1
+
+    code = f"with microos.blocking.open() as node: print({COUNT})"
+    assert site.script(code, data_dir="data", **settings).communicate(timeout=TIMEOUT)[0] == "2\n"
     assert {each.lstat().st_uid for each in (site.path / "data").rglob("*")} == {65534}
