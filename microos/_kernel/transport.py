@@ -32,6 +32,7 @@ from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.address_book import AddressBook
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.membership.driver import GossipDriver
+from microos._kernel.membership.health import health_of
 from microos._kernel.nat_traversal import Rendezvous
 from microos._kernel.net.diagnostics import (
     DialFailed,
@@ -348,13 +349,23 @@ class NodeTransport:
                 if self._local.user_credential is not None:
                     # A new process may have replaced deleted keys, and our datagrams need those.
                     self._local.user_credential.refresh()
-        is_stopping = self.members.health.phase == "draining"
-        if is_stopping and isinstance(diagnostic, MemberDied) and diagnostic.refused:
-            # Nodes that stop together can miss each other's announcements, so this exit may well
-            # have been graceful. Any member that stays reports a real death.
+        if isinstance(diagnostic, MemberDied) and self._may_be_graceful(diagnostic):
             self._telemetry.publish(diagnostic)
         else:
             self._telemetry.emit("gossip", diagnostic)
+
+    def _may_be_graceful(self, death: MemberDied) -> bool:
+        """Return whether we may only have missed a departure, and others report a real death."""
+        # Nodes that stop together can miss each other's announcements. Any member that stays
+        # reports a real death.
+        if self.members.health.phase == "draining" and death.refused:
+            return True
+        # A release replaces the agent just as the old task processes exit, so they have nobody to
+        # tell. If one crashes during a task, its parent reports the failed attempt.
+        return any(
+            each.node_id == death.node_id and health_of(each).process == "task"
+            for each in self.members.all()
+        )
 
     async def _exit_as_duplicate(self, original: Address) -> None:
         """Exit without announcing a departure, because the original process is still running."""

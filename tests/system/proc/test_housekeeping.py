@@ -248,6 +248,25 @@ def test_the_site_replaces_an_agent_that_a_command_has_started(site: Site) -> No
     assert len(priorities) == 1
 
 
+def test_a_task_process_whose_exit_nobody_has_heard_of_causes_no_warning(site: Site) -> None:
+    site.open(GUNICORN)
+    site.wait_ready(1)
+    child = site.in_task(f"{COUNT} and os.getpid()")
+
+    def is_listed_as_running() -> bool:
+        members, _ = site.start("microos members --json", data_dir="data").communicate()
+        states = {each["state"] for each in json.loads(members) if each["role"] == "task"}
+        return bool(states & {"alive", "suspect"})
+
+    assert is_listed_as_running()
+    os.kill(child, signal.SIGSTOP)  # To gossip, this looks like an exit between two agents.
+    try:
+        eventually(lambda: not is_listed_as_running(), "gossip gives up on it")
+    finally:
+        os.kill(child, signal.SIGKILL)
+    assert "gossip.died" not in site.app_log + site.log
+
+
 def test_a_new_server_replaces_hung_companions(site: Site) -> None:
     server = site.open(GUNICORN)
     [worker] = site.wait_ready(1)
