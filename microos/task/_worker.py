@@ -55,6 +55,9 @@ from microos.task._timer import RepeatedWarnings
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
 
+UNWIND_TIMEOUT = 1.0
+"""Seconds that a stopping web server waits for an `async def` task that it has cancelled."""
+
 RETRY_DELAY = 1.0
 """Seconds to wait before retrying a failed command."""
 
@@ -163,6 +166,10 @@ class TaskWorker:
             attempt.stop(f"the web server of {self._kernel.name} was stopped")
             if isinstance(attempt, LocalAttempt) and attempt.is_blocking:
                 self._leases.abandon(attempt)  # The thread ends with the process.
+            elif isinstance(attempt, LocalAttempt):
+                # It may be waiting for a thread too, as in `asyncio.to_thread`.
+                abandon = partial(self._leases.abandon, attempt)
+                self._clock.call_at(self._clock.now() + UNWIND_TIMEOUT, abandon)
 
     async def run(self) -> None:
         """Stay registered until the node stops, and then wait for the last outcomes."""

@@ -22,6 +22,7 @@ import pytest
 
 from microos._base import platform
 from microos._kernel.workers.siblings import live_processes
+from microos.settings._shutdown import DEFAULT_GRACE_PERIOD
 from tests.support.processes import TIMEOUT, eventually, free_port
 from tests.support.servers.programs import uwsgi
 from tests.system.proc.hosts import GUNICORN, HOSTS, SETTINGS, Shop
@@ -90,6 +91,30 @@ from django.urls import path
 from shop import tasks
 
 urlpatterns = [path("", lambda r: JsonResponse([eval(r.GET["q"], vars(tasks))], safe=False))]
+"""
+
+FASTAPI = """
+import asyncio, time
+import microos
+from fastapi import FastAPI
+from microos.integrations.fastapi import NodeDep, install
+
+jobs = microos.Service("jobs")
+
+
+@jobs.task
+async def export() -> None:
+    print("started", file=open("exports", "a"), flush=True)
+    await asyncio.to_thread(time.sleep, 600)
+
+
+app = FastAPI()
+install(app, jobs)
+
+
+@app.get("/export")
+async def start(node: NodeDep) -> None:
+    await node.tasks.enqueue(export, timeout=60)
 """
 
 KINDS = ("in_child", "in_loop", "in_thread", "once")
@@ -163,6 +188,16 @@ def test_a_stopping_site_waits_only_for_tasks_that_cannot_start_over(site: Site,
 
     site.open(HOSTS[host])
     eventually(lambda: {*site.noted("finished")} == {*KINDS}, "the tasks start over")
+
+
+def test_a_stopping_site_does_not_wait_for_the_thread_of_an_async_task(site: Site) -> None:
+    site.write(api=FASTAPI)
+    server = site.open("uvicorn shop.api:app --port $PORT")
+    site.wait_ready(1)
+    site.start_export()
+
+    server.terminate()
+    server.wait(DEFAULT_GRACE_PERIOD)
 
 
 @pytest.mark.parametrize("host", ["gunicorn", "uvicorn"])
