@@ -391,11 +391,14 @@ class LoadShedder:
         if is_over or is_due:
             self._overload = None  # The evidence stays, until the next round replaces it.
             return False
-        limit = self._rate * (self._usual + self._accepted_wait(budget + waited) - waited)
-        if self.running < max(limit, LIMIT_MIN):
+        limit = self._rate * (self._usual + self._accepted_wait(budget + waited))
+        if self.running < max(limit - self._rate * waited, LIMIT_MIN):
             overload.calm_since = min(overload.calm_since, now)
             return False
-        overload.calm_since = inf
+        # With a short backlog, the wait was probably on the caller's side. If that prolonged the
+        # shedding, a caller that always lags would never get through again.
+        if self.running >= limit / 2:
+            overload.calm_since = inf
         return True
 
     def _accepted_wait(self, budget: float) -> float:

@@ -30,6 +30,9 @@ TIMEOUT = 0.4
 Together they stay below one second, which is how long Kubernetes waits for a response by default.
 """
 
+TURN_TIMEOUT = 2.0
+"""Seconds to wait for the status of the other machines."""
+
 STOPPING = "the node is stopping"
 
 
@@ -45,6 +48,8 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     runs_member: bool = False
     """Whether it runs the member of its data directory, or needs none."""
     is_agent: bool = False
+    claims_turn: bool = False
+    """Whether it is about to stop, or is asking whether it may (`take_turn_to_stop`)."""
 
 
 class HealthEndpoints:
@@ -55,6 +60,7 @@ class HealthEndpoints:
         self._reports = reports
         self.unready_workers: Callable[[], int] = lambda: 0
         """Returns how many workers aren't ready, according to the supervisor of `microos run`."""
+        self._claims_turn = False
         kernel.calls.serve(STATUS, self._serve, while_draining=True)
 
     async def ready(self) -> str:
@@ -79,6 +85,22 @@ class HealthEndpoints:
         if all(each.is_agent for each in started):
             return next(each.unready for each in staying if not each.is_agent)
         return next((each.outage for each in started if each.outage), "")
+
+    async def take_turn_to_stop(self) -> bool:
+        """Return whether this member may stop now, because all others are ready and will stay.
+
+        A release often reaches all machines at once. If their agents stopped together, no replica
+        of the in-memory keys would be left. Each claims the turn *before* it asks the others, so of
+        two that ask at the same time, at least one sees the other's claim and backs off.
+        """
+        kernel = self._kernel
+        running = [each.node_id for each in kernel.members.possibly_running() if not each.is_client]
+        others = sorted({*running, *kernel.log.configuration.members()} - {kernel.node_id})
+        self._claims_turn = True
+        responses, _ = await call_all(kernel, STATUS, b"", WorkerStatus, TURN_TIMEOUT, nodes=others)
+        staying = [each for each in responses.values() if not (each.unready or each.claims_turn)]
+        self._claims_turn = len(staying) == len(others)
+        return self._claims_turn
 
     async def _workers(self) -> list[WorkerStatus]:
         """Return the status of this process, followed by those of its siblings."""
@@ -124,6 +146,7 @@ class HealthEndpoints:
             is_stopping=phase == "draining",
             runs_member=not readiness.needs_directory_member,
             is_agent=registry is not None and registry.own.role == "agent",
+            claims_turn=self._claims_turn,
         )
 
     async def _serve(self, call: IncomingCall) -> bytes:

@@ -23,6 +23,9 @@ AVOIDANCE = Backoff(0.1, 5.0)
 KEY_PATIENCE = 3
 """The number of those periods in a row for which keyed calls still try their own instance first."""
 
+BATCH_GAP_MAX = 3.0
+"""The longest silence, in seconds, that an earlier slow response can explain."""
+
 QUEUE_MIN = 2
 """A slow call only suggests a queue if it leaves at least this many others behind."""
 
@@ -76,5 +79,5 @@ class InstanceQueue:
         # waited about as long, whereas they are as quick as ever if some handlers simply hang.
         wait = now - sent_at
         # A busy event loop completes its calls in batches, which are as far apart as they are slow.
-        is_recent = self._completed_at >= sent_at - max(wait, self._queue_time)
+        is_recent = self._completed_at >= sent_at - max(wait, min(self._queue_time, BATCH_GAP_MAX))
         return self._queue_time > wait / 2 and is_recent

@@ -12,9 +12,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf
 
+from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos._kernel.workers.pacing import ReadPacer
-from microos._kernel.workers.registry import WorkerRegistration, WorkerRegistry
+from microos._kernel.workers.registry import WorkerRegistration, WorkerRegistry, agent_starters
 from microos.errors import ShutdownError
 from microos.settings._shutdown import grace_period_of
 
@@ -27,6 +28,9 @@ EXIT_POLL_INTERVAL = 0.05
 LINGER = 5.0
 """Seconds that a companion waits for a process manager to replace users that were all killed."""
 
+TURN_PAUSE_MAX = 8.0
+"""The most seconds before an agent that has to wait for its turn may ask again."""
+
 UNUSED_TIMEOUT = 15.0
 """Seconds that it waits for the next worker of a running server, which may have moved elsewhere."""
 
@@ -36,6 +40,7 @@ class CompanionLifetime:
 
     Args:
         is_user: Returns whether another process of the directory depends on this companion.
+        take_turn: For an agent, returns whether the cluster can do without it at the moment.
     """
 
     def __init__(
@@ -43,11 +48,15 @@ class CompanionLifetime:
         kernel: Kernel,
         registry: WorkerRegistry,
         is_user: Callable[[WorkerRegistration], bool] = lambda _: True,
+        take_turn: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._registry = registry
         self._is_user = is_user
+        self._take_turn = take_turn
+        self._random = kernel.runtime.random("agent_turns")
+        self._next_turn_at = -inf
         self._servers = [registry.own.server] if registry.own.is_supervised else []
         """The servers that may start another user."""
         self._unused_at = inf
@@ -71,7 +80,7 @@ class CompanionLifetime:
                 others = await self._registry.read()
                 users = list(filter(self._is_user, others.live))
                 self._track_servers(users)
-                if reason := self._reason_to_stop(users):
+                if reason := self._reason_to_stop(users) or await self._reason_to_retire(users):
                     self._shorten_grace_period(users)
                     self._kernel.tasks.spawn(self._follow_aborts)
                     return reason
@@ -126,18 +135,43 @@ class CompanionLifetime:
         if not (active or self._servers) and (is_told_to_stop or now > self._unused_at + LINGER):
             return "unused"
 
-        # A runner applies this timeout itself, because it first finishes its tasks.
-        if own.is_member and not active and now > self._deserted_at + UNUSED_TIMEOUT:
-            return "unused"
-
-        # The agent must be one that a current worker could have started. The old workers have to go
-        # first, or else one of them might start the replacement.
-        wanted = [(each.setup, each.inheritance) for each in active if each.role == "worker"]
-        if own.is_member and wanted and (own.setup, own.inheritance) not in wanted:
+        # The old workers have to go first. Otherwise, one of them might start the replacement.
+        setups = [each.setup for each in active if each.role == "worker"]
+        if own.is_member and setups and own.setup not in setups:
             return "outdated"
         if now > self._terminate_at and not any(each.phase == "stopping" for each in active):
             return "terminated"
         return ""
+
+    async def _reason_to_retire(self, users: Sequence[WorkerRegistration]) -> str:
+        """Like `_reason_to_stop`, for the reasons that can wait until it is this agent's turn."""
+        if self._take_turn is None or self._clock.now() < self._next_turn_at:
+            return ""
+        active = [each for each in users if each.has_node]
+        if not active and self._clock.now() > self._deserted_at + UNUSED_TIMEOUT:
+            reason = "unused"
+        elif self._has_wrong_inheritance(active):
+            reason = "outdated"
+        else:
+            return ""
+        if await self._take_turn():
+            return reason
+
+        if self._next_turn_at == -inf:
+            log_event(self._kernel.telemetry.emit, "info", "agent.awaiting_turn", reason=reason)
+        # The pause is random, or else two agents could keep backing off for each other.
+        self._next_turn_at = self._clock.now() + TURN_PAUSE_MAX * self._random.random()
+        return ""
+
+    def _has_wrong_inheritance(self, active: Sequence[WorkerRegistration]) -> bool:
+        """Return whether this agent has another release, priority or output than its workers."""
+        own = self._registry.own
+        starters = [each for each in agent_starters(active) if each.role == "worker"]
+        if not starters or any(each.inheritance == own.inheritance for each in starters):
+            return False
+        # During a reload, a separate task worker may be the only one for a moment.
+        is_site_absent = own.is_web and not any(each.is_web for each in starters)
+        return not (is_site_absent and self._registry.is_server_running(own.server))
 
     async def _release_stopping_servers(
         self, servers: Sequence[str], users: Sequence[WorkerRegistration]

@@ -132,6 +132,16 @@ def _overlap(first: Sequence[str], second: Sequence[str]) -> bool:
     return first == second or any(item in second for item in first)
 
 
+def agent_starters(processes: Sequence[WorkerRegistration]) -> list[WorkerRegistration]:
+    """Return those that should start the agent: the web workers, or else any workers, or else all.
+
+    A task worker may have a lower priority than the site. A script's settings may also lack what
+    only a member needs, such as the seeds.
+    """
+    workers = [each for each in processes if each.role == "worker" and each.has_node]
+    return [each for each in workers if each.is_web] or workers or list(processes)
+
+
 class Registrations(msgspec.Struct, frozen=True):
     """The registrations of the other processes."""
 

@@ -24,7 +24,12 @@ from microos._base.types import Address, BootId, NodeId, parse_address, parse_po
 from microos._kernel.kernel import Kernel
 from microos._kernel.workers.lifetime import dismiss_companions
 from microos._kernel.workers.pacing import ReadPacer
-from microos._kernel.workers.registry import Registrations, WorkerRegistration, WorkerRegistry
+from microos._kernel.workers.registry import (
+    Registrations,
+    WorkerRegistration,
+    WorkerRegistry,
+    agent_starters,
+)
 from microos.errors import MicroosError, ShutdownError, StorageError
 from microos.gossip.members import MemberState
 from microos.settings import Settings
@@ -72,9 +77,7 @@ def as_client_of(member: Address | None, settings: Settings) -> Settings:
 
 def may_start_agent(own: WorkerRegistration, others: Registrations) -> bool:
     """Return whether the directory lacks a member, and it is up to this process to start one."""
-    # A script's settings may lack what only a member needs, such as the seeds.
-    has_workers = any(each.role == "worker" and each.has_node for each in others.live)
-    return others.member is None and (own.role == "worker" or not has_workers)
+    return others.member is None and own in agent_starters([own, *others.live])
 
 
 class DirectorySharing:

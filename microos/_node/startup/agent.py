@@ -95,5 +95,7 @@ class _Agent:
             log_event(kernel.telemetry.emit, "info", "agent.started", pid=os.getpid())
             on_started()
 
-            if reason := await wait_for_end(kernel, CompanionLifetime(kernel, registry)):
+            take_turn = features_of(node).health_endpoints.take_turn_to_stop
+            lifetime = CompanionLifetime(kernel, registry, take_turn=take_turn)
+            if reason := await wait_for_end(kernel, lifetime):
                 log_event(kernel.telemetry.emit, "info", "agent.stopping", reason=reason)

@@ -60,8 +60,10 @@ class SharedDirectory:
         self.is_server_stopping = False
         self.setup: dict[str, str] = {}
         """Stands for the version and the settings of the workers that start from now on."""
-        self.agent_setup: dict[str, str] = {}
-        """Those of the worker that has started the latest agent."""
+        self.inheritance = ""
+        """Stands for their release."""
+        self.starter: WorkerRegistration | None = None
+        """The worker that has started the latest agent."""
         self.pids = count(1)
         self.registrations: dict[Path, WorkerRegistration] = {}
         self.live: dict[Path, None] = {}
@@ -79,6 +81,7 @@ class SimulatedWorker(WorkerRegistry):
     def __init__(
         self, shared: SharedDirectory, machine: NodeMachine, role: ProcessRole = "worker"
     ) -> None:
+        origin = shared.starter if role == "agent" and shared.starter else shared
         own = WorkerRegistration(
             pid=next(shared.pids),
             network="",
@@ -88,7 +91,8 @@ class SimulatedWorker(WorkerRegistry):
             role=role,
             server="server",
             is_supervised=True,
-            setup=shared.agent_setup if role == "agent" else shared.setup,
+            setup=origin.setup,
+            inheritance=origin.inheritance,
         )
         super().__init__(shared.path, own)
         assert machine.process is not None
@@ -140,7 +144,9 @@ class SimulatedWorker(WorkerRegistry):
 
     async def wait_until_unwanted(self, agent: Node) -> None:
         """Wait until the agent would stop of its own accord."""
-        await CompanionLifetime(features_of(agent).kernel, self).wait_until_over()
+        features = features_of(agent)
+        take_turn = features.health_endpoints.take_turn_to_stop
+        await CompanionLifetime(features.kernel, self, take_turn=take_turn).wait_until_over()
 
     async def _wait_for_member(self) -> Address:
         while True:
@@ -157,7 +163,7 @@ class SimulatedWorker(WorkerRegistry):
         shared = self._shared
         if shared.agent.running:
             return
-        shared.agent_setup = self.own.setup
+        shared.starter = self.own
         shared.spawn_agent()
         gate = shared.agent.gate
         while shared.agent.node is None:

@@ -302,6 +302,19 @@ def test_a_task_process_whose_exit_nobody_has_heard_of_causes_no_warning(site: S
     assert "gossip.died" not in site.app_log + site.log
 
 
+def test_the_agent_belongs_to_the_site_rather_than_to_a_task_worker(site: Site) -> None:
+    site.open("nice python -m django microos_worker")
+    first = eventually(lambda: site.pids("agent"), "the task worker starts an agent")
+    server = site.open(GUNICORN)
+    second = eventually(lambda: site.pids("agent") - first, "the site starts its own")
+
+    worker = site.in_view("os.getpid()")
+    server.send_signal(signal.SIGHUP)
+    site.wait_ready(2, without={worker})
+
+    assert site.pids("agent") == second
+
+
 def test_a_new_server_replaces_hung_companions(site: Site) -> None:
     server = site.open(GUNICORN)
     [worker] = site.wait_ready(1)

@@ -341,3 +341,13 @@ def test_time_in_the_socket_does_not_make_shedding_end_sooner() -> None:
     assert shedder.admit(now, 1.0)
 
     assert room(shedder, now + 0.7, waited=0.0) < 100
+
+
+def test_a_caller_that_always_lags_gets_through_once_the_overload_is_over() -> None:
+    shedder, now = just_overloaded(waited=0.0)
+    for _ in range(5):
+        assert shedder.admit(now, 1.0)
+
+    admitted = [shedder.admit(now + step / 10, 0.6, 0.4) is not None for step in range(15)]
+
+    assert not admitted[0] and all(admitted[-3:])

@@ -254,6 +254,37 @@ def test_an_unused_agent_exits_and_the_servers_next_worker_finds_its_data(
     site.cluster._run(scenario)  # type: ignore[arg-type]
 
 
+def test_a_release_on_all_machines_at_once_replaces_one_agent_at_a_time() -> None:
+    site = Site([0, 1, 2] * 2, Settings.lan())
+    agents = [each.agent for each in site.directories.values()]
+    sessions = {f"user {number}": "stays" for number in range(50)}
+
+    async def scenario(cluster: Cluster) -> None:
+        await site.start(range(3))
+        await cluster.ready()
+        await site.sessions().put_many(sessions)
+        for directory in site.directories.values():
+            directory.inheritance = "next release"
+        await site.start(range(3, 6))
+        for number in range(3):
+            cluster.start_soon(partial(site.stop, number))
+
+        def are_all_replaced() -> bool:
+            assert sum(not (each.running and each.node) for each in agents) <= 1
+            return all(each.boot == 2 and each.node for each in agents)
+
+        await cluster.wait_until(are_all_replaced, 120.0)
+        await cluster.ready()
+        assert await site.sessions(3).get_many(sessions) == sessions
+
+        # The same goes for a release whose workers never start.
+        site.kill(3, 4, 5)
+        await cluster.sleep(60.0)
+        assert sum(each.running for each in agents) == 2
+
+    site.cluster._run(scenario)  # type: ignore[arg-type]
+
+
 def test_a_new_worker_follows_its_own_agent() -> None:
     site = Site([0, 1, 2] * 2, Settings.lan())
 
