@@ -429,19 +429,19 @@ def fail_worker() -> bool:
     if not hasattr(server, "should_exit"):
         return _stop_this_process()
     # After SIGTERM, uvicorn exits with that signal, which systemd doesn't count as a failure.
-    atexit.register(_exit_with_failure)
+    atexit.register(exit_at_once, 1)
     server.should_exit = True
     return True
 
 
-def _exit_with_failure() -> None:
-    """Run the other exit hooks, which `os._exit` would skip, and exit with status 1."""
+def exit_at_once(status: int) -> None:
+    """Run the exit hooks, which `os._exit` would skip, and exit without waiting for any thread."""
     try:
-        atexit.unregister(_exit_with_failure)
+        atexit.unregister(exit_at_once)
         atexit._run_exitfuncs()
         sys.stdout.flush()
     finally:
-        os._exit(1)
+        os._exit(status)
 
 
 def _stop_this_process() -> bool:

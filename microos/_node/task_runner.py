@@ -176,6 +176,8 @@ class _TaskRunner:
     ) -> None:
         self._kernel = features.kernel
         self._registry = registry
+        self._pool = pool
+        self._starter_pid = setup.starter.pid
         self._worker = TaskWorker(
             features.task_store, features.task_feed, setup.functions, pool, features.eligibility
         )
@@ -233,6 +235,8 @@ class _TaskRunner:
         is_abandoned = trio.current_time() > self._used_at + UNUSED_TIMEOUT
         if not users and (has_successor or (is_abandoned and self._worker.is_idle)):
             await self.give_up_name()
+        elif self._pool.has_lost_code and self._starter_pid not in user_pids:
+            await self.give_up_name()  # We can run nothing, but a newer worker's runner might.
 
     async def give_up_name(self) -> None:
         """Let a worker that chooses our name later, as after a rollback, start a new runner."""

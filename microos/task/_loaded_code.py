@@ -14,6 +14,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from glob import glob
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -23,6 +24,9 @@ from microos._base.exceptions import is_microos_module
 
 HASHED_MAX = 1 << 20
 """How many bytes of a file are hashed along with its size. A compiled library can be huge."""
+
+CONFIGURATION = (".env*", "*.env", "*.ini", "*.toml", "*.yaml", "*.yml")
+"""The files in the working directory that an application is likely to read while it is imported."""
 
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 
@@ -74,6 +78,7 @@ def release_of(code: dict[str, ModuleFile]) -> list[ModuleFile]:
     libraries = {file for name, file in code.items() if _is_library(name, file.path)}
     directories = {os.path.dirname(file.path) for file in code.values() if file not in libraries}
     paths = {path for each in directories for path in _sources_in(os.path.realpath(each))}
+    paths |= {path for pattern in CONFIGURATION for path in glob(pattern) if os.path.isfile(path)}
     return sorted([*libraries, *(ModuleFile(path, _digest(path)) for path in paths)])
 
 

@@ -58,6 +58,7 @@ from microos.task._child_messages import (
 from microos.task._commands import AttemptOutcome
 from microos.task._function import BoundTask, task_modules
 from microos.task._launcher import START_RETRY_DELAY, START_TIMEOUT, ChildLauncher
+from microos.task._loaded_code import CodeChanged
 
 if TYPE_CHECKING:
     from microos._kernel.workers.registry import WorkerRegistry  # Clients never load it.
@@ -94,6 +95,8 @@ class ProcessPool:
         self.application = application
         self.refresh_task_modules: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         """Brings `task_modules` up to date, if other processes declare the tasks."""
+        self.has_lost_code = False
+        """Whether a child has failed to start because the application's files had changed."""
         self._children: dict[_Child, None] = {}
         self._idle: list[_Child] = []
         kernel.tasks.on_start(self._retire_unused)
@@ -163,6 +166,8 @@ class ProcessPool:
                 self._idle.remove(child)
             child.has_exited.set()
             child.wake()
+        if child.failure is not None and child.failure.error.startswith(CodeChanged.__name__):
+            self.has_lost_code = True
         has_died_in_cluster = child.is_ready and child.status != 0
         if has_died_in_cluster:
             # It couldn't say goodbye, and the others would take it for a node that has failed.

@@ -137,7 +137,8 @@ class RunnerUser:
         # A reload may bring new variables, but a process manager sets some for each worker.
         is_supervised = self._registry.own.is_supervised
         environment = sorted(self._environment.items()) if is_supervised else None
-        return release_of(application.code), application.services, options, environment
+        files = release_of(application.code)
+        return files, application.services, application.secret_keys, options, environment
 
     def _wake(self) -> None:
         self._changed.set()

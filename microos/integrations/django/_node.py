@@ -28,12 +28,14 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, ManagementUtility
 
 from microos import blocking
+from microos._base.app_server import exit_at_once
 from microos._base.test_runs import current_test_run
 from microos._kernel.execution.current_node import lazy_nodes, lazy_substitutes, nodes
 from microos._kernel.execution.portal.background_loop import open_with_background_loop
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.node_thread import NodeThread
 from microos._kernel.execution.portal.threads import ThreadBlock
+from microos._kernel.shutdown.leases import LeaseTracker
 from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._node.startup.open import opener
@@ -69,6 +71,8 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         # What a server forks, such as a view's `multiprocessing.Pool`, mustn't take tasks. A fork
         # that is a web worker after all says so again, at the latest on its first request.
         self._is_serving = False
+        self._leases: LeaseTracker | None = None
+        """Those of this process's latest node, which tell whether it has left code running."""
 
     def _note_command(self) -> None:
         """Record the management command. Call this while Django is being set up."""
@@ -180,6 +184,7 @@ def _block(settings: Settings, services: list[Service], *, is_test: bool = False
     )
 
     def for_threads(opened: Node) -> Any:
+        project_node._leases = features_of(opened).kernel.shutdown.leases
         store = features_of(opened).task_store
         if is_test:
             served = {each.endpoint.name for each in features_of(opened).host.tasks()}
@@ -216,7 +221,16 @@ def install_node() -> None:
         _close_node_after_command()
     # Left alone, the node would drain after Python has shut down its thread pools, and the running
     # tasks couldn't use `sync_to_async` any more. Unlike `atexit`, this hook runs before that.
-    threading._register_atexit(close_node)  # type: ignore[attr-defined]
+    threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]
+
+
+def _close_at_exit() -> None:
+    close_node()
+    leases = project_node._leases
+    if leases is not None and leases.tasks_due.is_reached and not leases.has_code_ended:
+        # A task that we have given up on may be in `sync_to_async`. Python would wait for that
+        # thread next, and the site would be down meanwhile.
+        exit_at_once(0)
 
 
 def _close_node_after_command() -> None:

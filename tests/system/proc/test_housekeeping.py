@@ -80,6 +80,11 @@ def in_thread() -> None:
 
 
 @jobs.task
+async def in_executor() -> None:
+    await asyncio.to_thread(any, map(time.sleep, steps("in_executor")))
+
+
+@jobs.task
 async def in_loop() -> None:
     for seconds in steps("in_loop"):
         await asyncio.sleep(seconds)
@@ -241,6 +246,47 @@ def test_a_reload_brings_new_code_and_logs_but_recycling_does_not(site: Site, ho
     eventually(lambda: site.in_task(release) == 22, "the tasks have the new code")
     locks = site.path / "data" / "workers"
     eventually(lambda: len([*locks.glob("runner-*")]) == 1, "the old runners have cleaned up")
+
+
+def test_no_thread_keeps_a_stopping_site_alive(site: Site) -> None:
+    server = site.open(GUNICORN)
+    site.wait_ready(1)
+    site.begin("in_executor", "in_thread")
+
+    server.terminate()
+
+    assert server.wait(TIMEOUT) == 0
+
+
+def test_a_reload_of_uvicorn_gives_tasks_a_changed_env_file(site: Site) -> None:
+    site.write(tasks=TASKS + "PASSWORD = open('.env').read()")
+    (site.path / ".env").write_text("old")
+    server = site.open(HOSTS["uvicorn"])
+    workers = site.wait_ready(2)
+    assert site.in_task("PASSWORD") == "old"
+
+    (site.path / ".env").write_text("new")
+    server.send_signal(signal.SIGHUP)
+    site.wait_ready(2, without=workers)
+
+    eventually(lambda: site.in_task("PASSWORD") == "new", "the tasks have the new password")
+
+
+def test_tasks_follow_a_recycled_worker_if_no_process_has_their_code(site: Site) -> None:
+    # With this thread, each child has to import the application itself.
+    thread = (
+        "import threading; threading.Thread(target=time.sleep, args=[999], daemon=True).start()"
+    )
+    site.write(tasks=TASKS + thread)
+    site.open(GUNICORN)
+    workers = site.wait_ready(1)
+    eventually(lambda: site.pids("runner"), "the runner starts")
+
+    site.write(tasks=TASKS + "RELEASE = 2")
+    os.kill(min(workers), signal.SIGTERM)
+    site.wait_ready(1, without=workers)
+
+    assert site.in_task("RELEASE") == 2
 
 
 def test_a_task_sees_what_a_view_sees_and_each_process_shows_its_role(site: Site) -> None:
