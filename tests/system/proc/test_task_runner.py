@@ -212,7 +212,8 @@ def test_a_replaced_runner_waits_rather_than_load_newer_code_than_the_server(sit
     runner, child = site.begin("task")
     site.deploy("second")
     site.reload()  # With `--preload`, the new worker has the old code.
-    assert site.ask(RUN_TASK) == "site one"
+    site.enqueue("next")
+    assert site.finish("next") == "site one"
 
     os.kill(runner, signal.SIGKILL)
 
