@@ -410,7 +410,8 @@ def figure_8(number: int) -> Outcome:
         _without_random_faults(config, timeout=0.5),
         fault_profile=FaultProfile(latency_min_ns=5 * MILLISECOND, rare=False, bias=False),
         clients=4,
-        think_ns=20 * MILLISECOND,
+        # A follower gets one entry per round trip, and can only catch up if the clients write less.
+        think_ns=80 * MILLISECOND,
         ttl=4.0,
     )
     raft = replace(config.raft, append_entries_max=1, inflight_max=1)

@@ -58,7 +58,7 @@ FILES = {
 }
 """For each row of the table, a pattern and which of its matches to damage."""
 
-REAL_FILES = ["lock", "served", "credential*", "workers/*", "keys-*"]
+REAL_FILES = ["lock", "served", ".gitignore", "credential*", "workers/*", "keys-*"]
 """The files that only a real directory has. None of them holds durable data."""
 
 EVENTS = list(range(8))

@@ -93,7 +93,7 @@ def test_the_agent_outlives_all_workers_of_a_running_server() -> None:
         await site.sessions().put("ann", "stays")
         site.kill(0)
         await site.stop(1)
-        await cluster.sleep(20.0)
+        await cluster.sleep(14.0)  # It waits for 15 s.
 
         assert len(site.directories[0].registrations) == 1  # The agent has cleaned up.
         await site.start([0])
