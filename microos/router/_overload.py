@@ -26,6 +26,9 @@ KEY_PATIENCE = 3
 BATCH_GAP_MAX = 3.0
 """The longest silence, in seconds, that an earlier slow response can explain."""
 
+GROWTH_MAX = 8
+"""In a spike, a call may wait this many times as long as the last one that has completed."""
+
 QUEUE_MIN = 2
 """A slow call only suggests a queue if it leaves at least this many others behind."""
 
@@ -78,6 +81,11 @@ class InstanceQueue:
         # A sudden spike makes calls late before any is shed. The calls that complete have then
         # waited about as long, whereas they are as quick as ever if some handlers simply hang.
         wait = now - sent_at
+        # The queue may also be growing severalfold from one response to the next. It has then moved
+        # since this request joined it, and the last call to complete was one from further ahead.
+        is_next_in_line = self._completed_at - self._queue_time < sent_at < self._completed_at
+        if is_next_in_line and self._queue_time > wait / GROWTH_MAX:
+            return True
         # A busy event loop completes its calls in batches, which are as far apart as they are slow.
         is_recent = self._completed_at >= sent_at - max(wait, min(self._queue_time, BATCH_GAP_MAX))
         return self._queue_time > wait / 2 and is_recent

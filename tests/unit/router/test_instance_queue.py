@@ -17,3 +17,12 @@ def test_a_slow_response_without_a_queue_excuses_nothing() -> None:
     queue.completed(sent_at=7.0, now=10.0, others=0)
 
     assert not queue.explains_wait(sent_at=12.0, now=12.5)
+
+
+def test_a_queue_may_triple_unless_a_later_call_has_overtaken_this_one() -> None:
+    queue = InstanceQueue()
+    queue.completed(sent_at=10.0, now=10.3, others=50)
+
+    assert queue.explains_wait(sent_at=10.01, now=11.0)
+    assert not queue.explains_wait(sent_at=9.99, now=11.0)
+    assert not queue.explains_wait(sent_at=10.31, now=11.3)
