@@ -429,15 +429,28 @@ def fail_worker() -> bool:
     if not hasattr(server, "should_exit"):
         return _stop_this_process()
     # After SIGTERM, uvicorn exits with that signal, which systemd doesn't count as a failure.
-    atexit.register(exit_at_once, 1)
+    atexit.register(_exit_with_failure)
     server.should_exit = True
     return True
 
 
-def exit_at_once(status: int) -> None:
+def _exit_with_failure() -> None:
+    atexit.unregister(_exit_with_failure)
+    _exit_at_once(1)
+
+
+def limit_wait_for_threads(seconds: int) -> None:
+    """While the interpreter is exiting, keep it from waiting longer than this for other threads."""
+    # Some versions of Python start no thread at this point, so a timer wouldn't do.
+    with suppress(ValueError):  # Only the main thread can set a handler.
+        signal.signal(signal.SIGALRM, lambda *_: _exit_at_once(0))
+        signal.alarm(seconds)
+        atexit.register(signal.alarm, 0)  # This runs as soon as the threads have ended.
+
+
+def _exit_at_once(status: int) -> None:
     """Run the exit hooks, which `os._exit` would skip, and exit without waiting for any thread."""
     try:
-        atexit.unregister(exit_at_once)
         atexit._run_exitfuncs()
         sys.stdout.flush()
     finally:

@@ -31,6 +31,9 @@ LINGER = 5.0
 TURN_PAUSE_MAX = 8.0
 """The most seconds before an agent that has to wait for its turn may ask again."""
 
+TURN_WARNING_INTERVAL = 120.0
+"""Seconds between the warnings that it is still waiting."""
+
 UNUSED_TIMEOUT = 15.0
 """Seconds that it waits for the next worker of a running server, which may have moved elsewhere."""
 
@@ -57,6 +60,7 @@ class CompanionLifetime:
         self._take_turn = take_turn
         self._random = kernel.runtime.random("agent_turns")
         self._next_turn_at = -inf
+        self._warn_at = inf
         self._servers = [registry.own.server] if registry.own.is_supervised else []
         """The servers that may start another user."""
         self._unused_at = inf
@@ -157,10 +161,15 @@ class CompanionLifetime:
         if await self._take_turn():
             return reason
 
-        if self._next_turn_at == -inf:
-            log_event(self._kernel.telemetry.emit, "info", "agent.awaiting_turn", reason=reason)
+        now = self._clock.now()
+        self._warn_at = min(self._warn_at, now + TURN_WARNING_INTERVAL)
+        if now >= self._warn_at:
+            self._warn_at = inf
+            advice = "keep its release until `microos members` shows that all members are ready"
+            emit = self._kernel.telemetry.emit
+            log_event(emit, "warning", "agent.awaiting_turn", reason=reason, advice=advice)
         # The pause is random, or else two agents could keep backing off for each other.
-        self._next_turn_at = self._clock.now() + TURN_PAUSE_MAX * self._random.random()
+        self._next_turn_at = now + TURN_PAUSE_MAX * self._random.random()
         return ""
 
     def _has_wrong_inheritance(self, active: Sequence[WorkerRegistration]) -> bool:

@@ -28,7 +28,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, ManagementUtility
 
 from microos import blocking
-from microos._base.app_server import exit_at_once
+from microos._base.app_server import limit_wait_for_threads
 from microos._base.test_runs import current_test_run
 from microos._kernel.execution.current_node import lazy_nodes, lazy_substitutes, nodes
 from microos._kernel.execution.portal.background_loop import open_with_background_loop
@@ -230,7 +230,7 @@ def _close_at_exit() -> None:
     if leases is not None and leases.tasks_due.is_reached and not leases.has_code_ended:
         # A task that we have given up on may be in `sync_to_async`. Python would wait for that
         # thread next, and the site would be down meanwhile.
-        exit_at_once(0)
+        limit_wait_for_threads(seconds=1)
 
 
 def _close_node_after_command() -> None:
