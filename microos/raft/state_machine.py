@@ -41,12 +41,6 @@ def rejected(error: str, reason: str, message: str) -> bytes:
     return encode(CommandRejected(error, reason, message))
 
 
-class RoutineEntry(msgspec.Struct, frozen=True):
-    """An event that marks an entry as bookkeeping, which clients may receive a second late."""
-
-    index: int
-
-
 class DeferrableEvent:
     """A mixin for events that other nodes may apply a little later, as part of a batch."""
 
@@ -55,6 +49,17 @@ class DeferrableEvent:
     def concerns_only(self, session: int) -> bool:
         """Return whether only the node that submitted the command in `session` is waiting."""
         raise NotImplementedError
+
+
+class RoutineEntry(msgspec.Struct, DeferrableEvent, frozen=True):
+    """An event that marks an entry which most clients may receive a second late."""
+
+    index: int
+    awaited_by: tuple[SessionId, ...] = ()
+    """The sessions whose nodes need it at once, apart from the submitter's."""
+
+    def concerns_only(self, session: int) -> bool:
+        return not self.awaited_by
 
 
 class SessionEvent(DeferrableEvent):

@@ -46,7 +46,7 @@ from microos._base.security.audit import AuditSnapshot, AuditTrail
 from microos._base.types import FencingToken, SessionId, pack_position
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError
 from microos.raft.entry import CommandStamp
-from microos.raft.state_machine import TypedStateMachine
+from microos.raft.state_machine import RoutineEntry, SessionEvent, TypedStateMachine
 from microos.sync._messages import (
     LEADERS,
     AcquireCancelled,
@@ -176,6 +176,15 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         if not command.name:
             raise RejectedError("lock name must not be empty")
 
+        result = self._perform(command, session, stamp, events)
+        if command.namespace != LEADERS:  # Any node may be watching an election.
+            affected = {each.session for each in events if isinstance(each, SessionEvent)}
+            events.append(RoutineEntry(stamp.index, tuple(sorted(affected - {session}))))
+        return result
+
+    def _perform(
+        self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
+    ) -> Result:
         match command:
             case AcquireLock():
                 return self._acquire(session, command, stamp, events)

@@ -47,6 +47,7 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     failures: int = 0
     """How many of the function's `attempts` the task has used up."""
     is_compensation: bool = False
+    priority: int = 0
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -67,6 +68,8 @@ class WorkerNews(msgspec.Struct, frozen=True, array_like=True):
     cancelled: list[Assignment] = []
     position: Number = 0
     """The index of the last log entry that the member had applied."""
+    processes: int = 1
+    """How many attempts the worker may run in child processes at once."""
 
 
 class AssignmentFeed:
@@ -118,7 +121,8 @@ class AssignmentFeed:
         if worker is None:
             return WorkerNews(is_registered=False)
 
-        news = WorkerNews(is_registered=True, position=self._applied())
+        processes = self._state_machine.workers.process_capacity(worker.registration)
+        news = WorkerNews(is_registered=True, position=self._applied(), processes=processes)
         task_bytes = 0
         for fence, attempt in worker.attempts.items():
             if attempt.is_cancelled:
@@ -145,6 +149,7 @@ class AssignmentFeed:
                     failures=task.failures,
                     is_compensation=task.compensates is not None,
                     expires=task.expires,
+                    priority=task.priority,
                     was_declined=bool(task.routing.declines.fingerprints),
                     is_strict=self._state_machine.workers.may_be_strict(
                         task, attempt.function, self._state_machine.uptime

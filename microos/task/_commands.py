@@ -98,6 +98,16 @@ class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
     standing: Standing = Standing()
     takes_secrets: bool = False
 
+    @property
+    def may_be_assigned_ahead(self) -> bool:
+        """Whether a task may wait on a worker (`_slots.py`).
+
+        It would hold part of a cluster-wide limit meanwhile, and counts as interrupted if that
+        worker dies, which a task with `at_most_once` can't afford.
+        """
+        is_limited = self.global_concurrency is not None or self.rate is not None
+        return self.uses_process and self.max_interruptions > 1 and not is_limited
+
 
 class RegisterWorker(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Offer capacity for as long as the command's session lasts, or renew that offer."""
@@ -178,6 +188,8 @@ class FinishAttempt(msgspec.Struct, frozen=True, array_like=True, tag=7):
     name: TaskName
     fence: Number
     outcome: AttemptOutcome
+    asks_ahead: bool = False
+    """Whether the attempt was so quick that its worker wants more than it can start at once."""
 
 
 class UpdateAttempt(msgspec.Struct, frozen=True, array_like=True, tag=8):

@@ -106,6 +106,22 @@ class Placement:
             self._back_off(self._record_of(chosen))
         return chosen
 
+    def place_ahead(self, task: TaskRecord, session: int) -> bool:
+        """Return whether the caller must assign a task to this worker, although it is busy."""
+        candidates = self._eligible()
+        function = candidates.get(session)
+        if function is None or not self._workers.has_room_ahead(session, function):
+            return False
+        # Leave it to `place` wherever the choice of the worker matters.
+        is_split = any(
+            each.standing.group != function.standing.group for each in candidates.values()
+        )
+        has_history = task.attempts or task.routing.declines.fingerprints
+        if is_split or has_history or self._rests(session) or session in self._failing(candidates):
+            return False
+        self._turn.assignments += 1
+        return True
+
     def _preference(self, session: int, task: TaskRecord, is_failing: bool) -> tuple[float, ...]:
         """Return a free worker's sort key. The lowest gets the task."""
         worker = self._workers.state.workers[session]

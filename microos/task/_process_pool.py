@@ -3,7 +3,7 @@
     started on demand ─▶ busy ◀─▶ idle ─▶ retired: too old, too large, or idle for too long
                            └─▶ interrupted, then killed: at the timeout, or by `stop`
 
-The state machine limits how many attempts run at once (`_worker_table.py`), so the pool has no
+The worker limits how many attempts run at once (`_slots.py`), so the pool doesn't need a
 size of its own. `_launcher.py` creates the children, whose program is `_node/task_process.py`. Each
 has a keeper (`_keeper.py`), which kills it with all of its descendants, also if the parent dies.
 

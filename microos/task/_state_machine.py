@@ -22,6 +22,7 @@ Invariants:
 Models: the queues, limits and unique jobs of Oban and River, and RQ's `depends_on`.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heapreplace
 from math import inf
@@ -170,6 +171,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         # What the current command has changed.
         self._finished: list[str] = []
         self._notified: dict[int, None] = {}
+        self._asked_ahead: Counter[tuple[int, str]] = Counter()
+        """The current command's outcomes with `asks_ahead`, by session and function."""
 
     def dump(self) -> _TaskSnapshot:
         return _TaskSnapshot(
@@ -585,6 +588,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             else:
                 heappop(order)
                 passed.append(name)
+        self._assign_ahead()
         self.tasks.changed_queues.clear()
 
         for name in passed:
@@ -593,6 +597,45 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             if order:
                 # It goes to the back, or it could use up the budget of every command.
                 turns[name].last_fence = self._next_serial()
+
+    def _assign_ahead(self) -> None:
+        """Give a worker two more tasks for each quick one, from those that no free worker took.
+
+        Only progress earns such tasks, so a worker that is stuck gets none (`_slots.py`).
+        """
+        for (session, name), count in self._asked_ahead.items():
+            if self._has_worked_enough or self._would_starve_others(session):
+                continue
+            for _ in range(2 * count):
+                if self._has_worked_enough or not self._assign_next_ahead(name, session):
+                    break
+        self._asked_ahead.clear()
+
+    def _would_starve_others(self, session: int) -> bool:
+        """Return whether another function needs one of this worker's children to become free."""
+        functions = self.workers.state.workers[session].registration.functions
+        self._work += len(functions)
+        return any(
+            each.uses_process
+            and each.name in self.tasks.queues
+            and not (each.may_be_assigned_ahead and (session, each.name) in self._asked_ahead)
+            and self.workers.allowed_at(each.name) <= self.uptime
+            for each in functions
+        )
+
+    def _assign_next_ahead(self, name: str, session: int) -> bool:
+        lanes = self.tasks.queues.get(name)
+        if not lanes or name not in self.workers.offers:
+            return False
+        key = key_of(min(queue[0] for queue in lanes.values()))
+        self._work += (
+            ASSIGNMENT_WORK + self.tasks.work_to_read(key) + len(self.workers.offers[name])
+        )
+        task = self.tasks[key]
+        if not self._placement(name).place_ahead(task, session):
+            return False
+        self._assign(key, task, session)
+        return True
 
     def _assignable(self) -> set[str]:
         """Return the functions that may have a task which can start."""
@@ -670,6 +713,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         attempt = self.workers.attempt(report.fence)
         if attempt is not None:
             if attempt.key == key and attempt.function.name == report.name:
+                if report.asks_ahead:
+                    self._asked_ahead[self.workers.sessions[report.fence], report.name] += 1
                 self._end_attempt(report.fence, report.outcome)
             return
 

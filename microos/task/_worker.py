@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Literal, NoReturn, Protocol
+from typing import NoReturn, Protocol
 
 import msgspec
 import trio
@@ -49,6 +49,7 @@ from microos.task._commands import (
 from microos.task._function import BoundTask
 from microos.task._record import service_of
 from microos.task._reporter import OutcomeReport, OutcomeReporter
+from microos.task._slots import QUICK, ProcessSlots, SlotRequest
 from microos.task._store import TaskStore
 from microos.task._timer import RepeatedWarnings
 
@@ -120,6 +121,8 @@ class TaskWorker:
         self._functions = {function.endpoint.name: function for function in functions}
         self._children = children
         """The pool of child processes, or None if no function needs one."""
+        self._slots = ProcessSlots(self._clock)
+        self._leases.stopping.on_reached(self._slots.hand_back_all)
         self._generation = 0
         """Numbers the registrations, so that a late command about an earlier one is ignored."""
         self._last_rejection = ""
@@ -280,6 +283,7 @@ class TaskWorker:
             await self._kernel.runtime.loop.wait_responsive()
             await self._register(registration)
             return True
+        self._slots.resize(news.processes)
         for assignment in news.assigned:
             registration.accepted = assignment.fence
             self._start(registration, assignment, jobs)
@@ -307,7 +311,7 @@ class TaskWorker:
             if assignment.fence in registration.attempts:
                 registration.attempts[assignment.fence].stop("the task was cancelled")
             else:  # It was cancelled before it arrived here, but its capacity must still be freed.
-                self._track(registration, assignment, _SkippedAttempt("unstarted"), jobs)
+                self._track(registration, assignment, _SkippedAttempt(), jobs)
         return news
 
     async def _is_loop_responsive(self) -> bool:
@@ -322,23 +326,28 @@ class TaskWorker:
         function = self._functions[assignment.name]
         listener = _ProgressReporter(self._store, assignment, self._try_commit)
         attempt: Attempt
-        if assignment.expires is not None and self._clock.wall() >= assignment.expires:
-            attempt = _SkippedAttempt("expired")
-        elif function.uses_process and self._children is not None:
+        slot = None
+        if function.uses_process and self._children is not None:
             attempt = self._children.attempt(function, assignment, listener)
+            slot = self._slots.request(assignment)
         else:
             attempt = LocalAttempt(self._store, function, assignment, listener)
         if not function.endpoint.options.at_most_once:
             self._repeatable[attempt] = None
-        self._track(registration, assignment, attempt, jobs)
+        self._track(registration, assignment, attempt, jobs, slot)
 
     def _track(
-        self, registration: _Registration, assignment: Assignment, attempt: Attempt, jobs: TaskPool
+        self,
+        registration: _Registration,
+        assignment: Assignment,
+        attempt: Attempt,
+        jobs: TaskPool,
+        slot: SlotRequest | None = None,
     ) -> None:
         registration.attempts[assignment.fence] = attempt
         self._leases.hold(attempt, f"task {assignment.name}", registration.session)
         self._uncommitted_count += 1
-        jobs.start(self._run_attempt, registration, assignment, attempt)
+        jobs.start(self._run_attempt, registration, assignment, attempt, slot)
 
     async def _run_attempt(
         self,
@@ -346,16 +355,24 @@ class TaskWorker:
         registration: _Registration,
         assignment: Assignment,
         attempt: Attempt,
+        slot: SlotRequest | None,
     ) -> None:
         """Run an attempt, log its failure if it fails, and hand its outcome to the reporter."""
         try:
+            may_start = slot is None or await self._slots.wait(slot)
+            started_at = self._clock.now()
             # A process that resumes after a long pause can get here before it has been cancelled.
             # By then, the task may be running on another worker.
-            if registration.session.lost:
+            if not may_start or registration.session.lost:
                 end = AttemptEnd(AttemptOutcome("unstarted"))
+            elif assignment.expires is not None and self._clock.wall() >= assignment.expires:
+                end = AttemptEnd(AttemptOutcome("expired"))
             else:
                 end = await attempt.run()
+            is_quick = end.outcome.kind == "succeeded" and self._clock.now() < started_at + QUICK
         finally:
+            if slot is not None and slot.has_slot:
+                self._slots.release()
             self._repeatable.pop(attempt, None)
             self._leases.drop(attempt)  # `_track` has held this, to make a shutdown wait for us.
 
@@ -379,8 +396,11 @@ class TaskWorker:
 
         # The attempt stays in the registration until its outcome has been committed.
         outcome = self._outcome_of(assignment, end)
+        asks_ahead = is_quick and slot is not None
         report = OutcomeReport(
-            operation=FinishAttempt(assignment.id, assignment.name, assignment.fence, outcome),
+            operation=FinishAttempt(
+                assignment.id, assignment.name, assignment.fence, outcome, asks_ahead
+            ),
             history=registration.session.history,
             on_done=partial(self._forget, registration, assignment.fence),
         )
@@ -464,11 +484,8 @@ class TaskWorker:
 class _SkippedAttempt:
     """An `Attempt` whose function isn't called."""
 
-    def __init__(self, kind: Literal["unstarted", "expired"]) -> None:
-        self._end = AttemptEnd(AttemptOutcome(kind))
-
     async def run(self) -> AttemptEnd:
-        return self._end
+        return AttemptEnd(AttemptOutcome("unstarted"))
 
     def stop(self, reason: str, *, has_lease: bool = True) -> None:
         pass

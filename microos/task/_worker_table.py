@@ -18,6 +18,9 @@ from microos.task._table import add_to
 BURST_DURATION = 0.1
 """A rate limit allows this many seconds' worth of starts at once, and at least one."""
 
+ATTEMPTS_PER_PROCESS = 8
+"""The most attempts that a worker holds for each child, including those assigned ahead."""
+
 RESTART_WAIT = 60.0
 """Seconds for which a worker's code is expected back after the worker has left."""
 
@@ -156,9 +159,9 @@ class WorkerTable:
         if not worker.is_paused and any(each.uses_process for each in registration.functions):
             add_to(self._pools_on_host, registration.host, change)
 
-    def _process_capacity(self, registration: RegisterWorker) -> int:
+    def process_capacity(self, registration: RegisterWorker) -> int:
         """Return `task.processes` if a worker has set it, and otherwise its share of the CPUs."""
-        share = ceil(registration.cpus / self._pools_on_host[registration.host])
+        share = ceil(registration.cpus / max(1, self._pools_on_host[registration.host]))
         return registration.processes or share
 
     # Workers.
@@ -320,9 +323,18 @@ class WorkerTable:
             return False
         worker = self.state.workers[session]
         processes = self._processes_on[session] + resting
-        if function.uses_process and processes >= self._process_capacity(worker.registration):
+        if function.uses_process and processes >= self.process_capacity(worker.registration):
             return False
         return self._running_on[session, function.name] + resting < function.concurrency
+
+    def has_room_ahead(self, session: int, function: FunctionSpec) -> bool:
+        """Return whether a task may wait on a worker whose child processes are all busy."""
+        newest = self._newest_declaration(function.name)
+        if not (function.may_be_assigned_ahead and newest.may_be_assigned_ahead):
+            return False
+        processes = self.process_capacity(self.state.workers[session].registration)
+        has_room = self._processes_on[session] < ATTEMPTS_PER_PROCESS * processes
+        return has_room and self._running_on[session, function.name] < function.concurrency
 
     def assign(self, session: int, fence: int, attempt: AssignedAttempt, now: float) -> None:
         name = attempt.function.name

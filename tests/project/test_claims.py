@@ -19,7 +19,7 @@ from microos._base import limits
 from microos._base.duration import DerivedTimeouts
 from microos._kernel.consensus.client.group import FRESHNESS_INTERVAL
 from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE
-from microos._kernel.consensus.feed.streamer import BATCH_INTERVAL
+from microos._kernel.consensus.feed.streamer import FEED_WAIT
 from microos._kernel.consensus.member.driver import ANNOUNCE_DELAY
 from microos._kernel.consensus.quorum_check import CHECK_TIMEOUT
 from microos._kernel.shutdown.handover import REPORT_INTERVAL
@@ -213,7 +213,7 @@ def test_the_numbers_in_the_guarantees_match_the_code() -> None:
         f"differ by less than {DerivedTimeouts.clock_drift_max:.0%}",
         f"differ by {DerivedTimeouts.clock_drift_max:.0%} or more",
         f"up to {ANNOUNCE_DELAY * 1000:g} ms of lag on a voter or a learner, "
-        f"and about {BATCH_INTERVAL} s",
+        f"and about {FEED_WAIT:g} s",
         f"`shutdown.grace_period` ({grace_period_of(lan.shutdown):g} s)",
         f"`node.draining` every {WORDS[REPORT_INTERVAL]} seconds",
         f"`shutdown.stall_timeout` ({lan.shutdown.stall_timeout:g} s)",

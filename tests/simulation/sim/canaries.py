@@ -1365,6 +1365,24 @@ CANARIES = (
         "test_a_lagging_member_shows_a_worker_no_attempt_that_it_has_seen_end",
     ),
     Canary(
+        name="runs-a-task-that-it-should-hand-back",
+        breaks="A task that has waited too long for a child starts without one being free.",
+        module="microos.task._slots",
+        text="return request.has_slot",
+        replacement="return True",
+        scenario="tests/unit/task/test_assigning_ahead.py::"
+        "test_kills_and_pauses_cause_no_extra_run_and_lose_no_task",
+    ),
+    Canary(
+        name="keeps-tasks-behind-a-slow-one",
+        breaks="Tasks that were assigned ahead wait for a stuck worker while another is free.",
+        module="microos.task._slots",
+        text="self._clock.now() + WAIT_MAX",
+        replacement="self._clock.now() + 1000",
+        scenario="tests/unit/task/test_assigning_ahead.py::"
+        "test_tasks_behind_a_slow_one_move_to_another_worker_at_no_cost",
+    ),
+    Canary(
         name="drops-a-rejected-outcome",
         breaks="A worker gives up on the outcomes in a rejected command.",
         module="microos.task._reporter",

@@ -7,7 +7,7 @@ from typing import Any
 
 from microos._base.telemetry.log_record import kind_of
 from microos._base.types import Index
-from microos._kernel.consensus.feed.streamer import BATCH_INTERVAL, FEED_WAIT
+from microos._kernel.consensus.feed.streamer import FEED_WAIT, RESEND_AFTER
 from microos.ring.core import StoreCore
 from microos.ring.ring import ReplicaOwner
 from microos.testing._sim.machine import SimulatedMachine
@@ -89,7 +89,7 @@ class Layer:
         travel = int(2 * self.config.raft.election_timeout_max * SECOND)
         # Cron and consumers never stop, and clients get their entries only in batches.
         if self.config.tasks_ns or self.config.has_platform_events:
-            travel += int((FEED_WAIT + BATCH_INTERVAL) * SECOND)
+            travel += int((FEED_WAIT + RESEND_AFTER) * SECOND)
         self.sim.call_at(self.config.end_ns - travel, self._settle)
 
     def _settle(self) -> None:

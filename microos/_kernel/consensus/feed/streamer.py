@@ -7,13 +7,9 @@ A follower that submits one command at a time receives the new entries with each
 saves a stream message and its acknowledgement. The stream skips those entries once the next command
 acknowledges them, and otherwise repeats them after `RESEND_AFTER` seconds.
 
-Entries that only their submitter is waiting for, such as those of an uncontended lock, are batched
-so that their cost doesn't grow with the number of followers. After each message, a stream holds
-them back for `BATCH_INTERVAL` seconds. Any other entry ends the delay, and so does a command or
-read barrier from the stream's follower.
-
-A `RoutineEntry`, such as a consumer's progress, waits for up to `FEED_WAIT` seconds unless the
-follower asks for it. Otherwise, each event would wake every process in the cluster.
+A `RoutineEntry`, such as a consumer's progress or a lock, waits for up to `FEED_WAIT` seconds. Each
+would otherwise wake every process in the cluster. Any other entry ends the delay, and so does a
+command or read barrier from the stream's follower, or a lock that it gains or loses.
 
 Compaction spares the entries that an open stream has yet to send, up to `raft.catch_up_bytes`, so
 a follower on a slow link needs only one snapshot.
@@ -98,8 +94,6 @@ behind would need a full snapshot.
 FEED_BYTES = 256 * limits.KIB
 """The size limit for the entries in one message. A single larger entry is sent by itself."""
 
-BATCH_INTERVAL = 0.1
-"""The minimum seconds between a stream's messages, unless its follower may be waiting for one."""
 
 RESEND_AFTER = 0.05
 """Seconds before the stream repeats piggybacked entries, in case their call was cancelled."""
@@ -128,6 +122,10 @@ class _StreamProgress(msgspec.Struct):
     wanted: Index = Index(0)
     """The last index that must be sent without waiting for the next batch."""
     batch_delay: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
+
+    def hurry(self, index: Index) -> None:
+        self.wanted = max(self.wanted, index)
+        self.batch_delay.cancel()
 
     def next_needed(self) -> Index:
         """Return the first entry that the stream has yet to send."""
@@ -173,7 +171,7 @@ class StateStreamer:
         """The progress of each follower's newest stream."""
         self._scan = _LogScan()
         self._routine: deque[int] = deque(maxlen=ROUTINE_MAX)
-        parts.telemetry.subscribe(RoutineEntry, lambda event: self._routine.append(event.index))
+        parts.telemetry.subscribe(RoutineEntry, self._note_routine)
         self._latest_snapshot: ref[_SharedSnapshot] | None = None
         """This is a weak reference, so that the snapshot only lives while a stream sends it."""
 
@@ -191,6 +189,16 @@ class StateStreamer:
     async def end(self) -> None:
         """End all streams, so that the followers fail over to other members."""
         self._streams.cancel()
+
+    def _note_routine(self, entry: RoutineEntry) -> None:
+        self._routine.append(entry.index)
+        group = self._log.member_group
+        if group is None:
+            return
+        for session in entry.awaited_by:
+            owner = group.state_machines.sessions().get(session)
+            if owner is not None and (stream := self._progress.get(owner.node_id)) is not None:
+                stream.hurry(Index(entry.index))
 
     def _commit(self, body: bytes, caller: NodeId, responder: DeferredResponder) -> None:
         group = self._log.require_member()
@@ -259,8 +267,7 @@ class StateStreamer:
         index = self._last_client_entry(group)
         stream = self._progress.get(follower)
         if stream is not None and stream.position < index:
-            stream.wanted = max(stream.wanted, index)
-            stream.batch_delay.cancel()
+            stream.hurry(index)
         return index
 
     async def _serve_freshness(self, call: IncomingCall) -> bytes:
@@ -346,9 +353,6 @@ class StateStreamer:
                     await results.send(encode(message))
                     stream.position = position_after
 
-                # Pause so that entries accumulate into a batch, and then wait until there is
-                # something to send.
-                await self._wait_batch(group, stream, leader)
                 await self._wait_due(group, stream, leader)
         finally:
             snapshots.needed_by_streams.pop(results, None)
@@ -405,17 +409,6 @@ class StateStreamer:
             )
         return self._streams.open()
 
-    async def _wait_batch(
-        self, group: MemberGroup, stream: _StreamProgress, leader: NodeId
-    ) -> None:
-        """Wait for the next batch, or for an entry that the follower may be waiting for."""
-        if stream.wanted <= stream.position:
-            consensus = group.consensus
-            with self._clock.timeout_at(self._clock.now() + BATCH_INTERVAL) as stream.batch_delay:
-                await consensus.wait_until(
-                    lambda: consensus.last_public > stream.position or group.leader != leader
-                )
-
     async def _wait_due(self, group: MemberGroup, stream: _StreamProgress, leader: NodeId) -> None:
         """Wait until there is something to send that no response has delivered."""
         position = stream.position
@@ -430,8 +423,8 @@ class StateStreamer:
             with self._clock.timeout_at(self._clock.now() + FEED_WAIT) as stream.batch_delay:
                 await wait_until(lambda: has_news_after(position))
         # Give the follower's next command time to acknowledge the entries in a response.
-        if stream.piggybacked > position:
-            with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
+        if stream.piggybacked > position and stream.wanted <= stream.piggybacked:
+            with self._clock.timeout_at(self._clock.now() + RESEND_AFTER) as stream.batch_delay:
                 await wait_until(lambda: has_news_after(stream.piggybacked))
 
     async def _wait_leader(self, group: MemberGroup) -> NodeId:

@@ -165,8 +165,6 @@ class RaftDriver:
         """An exception from a turn that ran in a link's task, which `run` must raise."""
         self._conditions: dict[Waiter[None], Callable[[], bool]] = {}
         """The condition that each task in `wait_until` is waiting for."""
-        self.last_public = state_machines.applied
-        """The last applied index that a node other than its submitter may be waiting for."""
         self._nursery: trio.Nursery  # Set by `run`.
 
     # Input.
@@ -504,7 +502,7 @@ class RaftDriver:
         # Respond before `_report_progress` wakes the state streams, so that they skip the entries
         # that were piggybacked on the responses.
         self._expects_more_commands = self.requests.complete_commands()
-        self._report_progress(is_private)
+        self._report_progress()
         self.storage.snapshot_if_due()
         return is_private
 
@@ -522,10 +520,8 @@ class RaftDriver:
             )
         )
 
-    def _report_progress(self, is_private: bool = False) -> None:
-        """Update `last_public`, and wake the tasks in `wait_until` whose condition now holds."""
-        if not is_private:
-            self.last_public = self._state_machines.applied
+    def _report_progress(self) -> None:
+        """Wake the tasks in `wait_until` whose condition now holds."""
         for waiter, condition in list(self._conditions.items()):
             if condition():
                 del self._conditions[waiter]

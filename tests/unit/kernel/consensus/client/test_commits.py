@@ -217,7 +217,7 @@ def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.M
         idle, _ = await following(cluster, 3)
         busy, _ = await following(cluster, 4)
         await lock_and_unlock(busy)
-        await cluster.sleep(0.5)
+        await cluster.sleep(streamer.FEED_WAIT + 0.5)
         group, batches = idle._kernel.log.group, []
         assert isinstance(group, observer.ClientGroup)
         normal = group._apply_entries
@@ -232,19 +232,18 @@ def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.M
         for _ in range(50):
             await lock_and_unlock(busy)
         async with busy.sync.lock("last"):
-            await cluster.sleep(streamer.BATCH_INTERVAL + 0.03)
+            await cluster.sleep(streamer.FEED_WAIT + 0.03)
 
             assert idle.sync.owner("last") is not None
             assert sum(batches) == 101
-            assert batches[0] == 1  # The first entry after a quiet period isn't held back.
-            assert len(batches) <= 1 + (trio.current_time() - started) / streamer.BATCH_INTERVAL
+            assert len(batches) <= 1 + (trio.current_time() - started) / streamer.FEED_WAIT
             assert len(batches) < 20
 
         monkeypatch.setattr(streamer, "FEED_BYTES", 1)  # Only a batch's first message is delayed.
         for _ in range(5):
             await lock_and_unlock(busy)
         async with busy.sync.lock("split"):
-            await cluster.sleep(streamer.BATCH_INTERVAL + 0.03)
+            await cluster.sleep(streamer.FEED_WAIT + 0.03)
             assert idle.sync.owner("split") is not None
 
     run_cluster(scenario, 5, first=3)
@@ -255,7 +254,7 @@ def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.M
 def test_batching_delays_nothing_that_a_client_is_waiting_for(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streamer, "BATCH_INTERVAL", 60.0)
+    monkeypatch.setattr(streamer, "FEED_WAIT", 60.0)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
