@@ -619,6 +619,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             each.uses_process
             and each.name in self.tasks.queues
             and not (each.may_be_assigned_ahead and (session, each.name) in self._asked_ahead)
+            and self.workers.is_below_concurrency(session, each)
             and self.workers.allowed_at(each.name) <= self.uptime
             for each in functions
         )

@@ -334,7 +334,10 @@ class WorkerTable:
             return False
         processes = self.process_capacity(self.state.workers[session].registration)
         has_room = self._processes_on[session] < ATTEMPTS_PER_PROCESS * processes
-        return has_room and self._running_on[session, function.name] < function.concurrency
+        return has_room and self.is_below_concurrency(session, function)
+
+    def is_below_concurrency(self, session: int, function: FunctionSpec) -> bool:
+        return self._running_on[session, function.name] < function.concurrency
 
     def assign(self, session: int, fence: int, attempt: AssignedAttempt, now: float) -> None:
         name = attempt.function.name

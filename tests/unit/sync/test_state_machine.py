@@ -11,7 +11,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import FencingToken, Index, SessionId, Term, pack_position
 from microos.raft.entry import CommandStamp
-from microos.raft.state_machine import CommandRejected
+from microos.raft.state_machine import CommandRejected, RoutineEntry
 from microos.sync._messages import (
     AcquireCancelled,
     AcquireLock,
@@ -70,7 +70,10 @@ def test_a_free_lock_is_granted_by_the_entry_that_requests_it() -> None:
     log = Log()
 
     assert log.acquire(A) == LockAcquired(FencingToken(pack_position(1, 1)))
-    assert log.events == [LockGranted("", "x", A, 1, FencingToken(pack_position(1, 1)))]
+    assert log.events == [
+        LockGranted("", "x", A, 1, FencingToken(pack_position(1, 1))),
+        RoutineEntry(1),
+    ]
     assert log.token(A) == pack_position(1, 1)
 
 

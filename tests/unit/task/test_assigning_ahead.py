@@ -197,3 +197,18 @@ def test_quick_tasks_do_not_starve_another_function() -> None:
         finish_quickly(driver)
 
     assert driver.running()[0] == "other"
+
+
+def test_a_function_at_its_own_limit_does_not_keep_others_from_being_assigned_ahead() -> None:
+    driver = Driver()
+    quick = FunctionSpec(NAME, 64, uses_process=True, max_interruptions=5)
+    driver.register(1, quick, FunctionSpec("mailer.other", 1, uses_process=True), processes=2)
+    driver.enqueue("0")
+    for id in ("running", "queued"):
+        driver.enqueue(id, name="mailer.other")
+    for id in "12345":
+        driver.enqueue(id)
+
+    finish_quickly(driver)
+
+    assert driver.running() == ["running", "1", "2", "3"]
