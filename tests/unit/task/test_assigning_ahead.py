@@ -38,6 +38,8 @@ class Machine:
         self.host = str(number)
         self.assigned: list[str] = []
         self.started: list[str] = []
+        self.started_before: dict[str, int] = {}
+        """How many tasks had started when each one arrived."""
         self.running = 0
         self.most_running = 0
         features = features_of(cluster[number])
@@ -51,6 +53,7 @@ class Machine:
 
     def attempt(self, function: BoundTask, assignment: Assignment, listener: object) -> Run:
         self.assigned.append(assignment.id)
+        self.started_before[assignment.id] = len(self.started)
         return Run(self, assignment)
 
 
@@ -121,7 +124,7 @@ def test_waiting_tasks_keep_their_order_and_yield_to_priorities_and_cancellation
         await cluster[0].tasks.enqueue(send, id="urgent", priority=1)
         await cluster.sleep(2.0)
 
-        assert machine.started.index("urgent") <= 18
+        assert machine.started.index("urgent") == machine.started_before["urgent"]
         machine.started.remove("urgent")
         assert machine.started == [each.id for each in handles]
 
