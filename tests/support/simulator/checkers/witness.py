@@ -25,7 +25,7 @@ from microos.errors import MicroosError
 from microos.raft.composite import SYSTEM, ApplyResult
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry, decode_command
 from microos.raft.sessions import SessionEnded, SessionOpened
-from microos.raft.state_machine import CommandRejected
+from microos.raft.state_machine import CommandRejected, RoutineEntry
 from microos.sync._messages import LockFreed, LockGranted, LockLost, LockQueued
 from microos.sync._state_machine import NUMBER as SYNC
 from microos.sync._state_machine import LockStateMachine
@@ -72,7 +72,7 @@ class Witness:
         if command is not None and command.session:
             self._command(entry, command, done)
         for state_machine, event in done.events:
-            if state_machine == SYNC:
+            if state_machine == SYNC and not isinstance(event, RoutineEntry):
                 self._lock_event(event)
 
     def _session_event(self, event: object) -> None:
