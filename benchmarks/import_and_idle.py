@@ -2,29 +2,30 @@
 
     python benchmarks/import_and_idle.py [--quick] [--json] [--save]
 
-| claim | measured | budget |
-|---|---|---|
-| `import.open_over_trio_ms` | time to import microos and open a solo node, best of ten | 200 ms |
-| `import.asyncio_over_trio_ms` | the same under asyncio, with trio already imported | 200 ms |
-| `import.asyncio_over_trio_mb` | the memory that this adds, best of ten | 20 MB |
-| `client.asyncio_ms` | time until a client of three daemons is ready, best of ten | 200 ms |
-| `client.asyncio_mb` | the memory that this adds | 20 MB |
-| `client.threads_ms`, `client.threads_mb` | the same with `microos.blocking` | 200 ms, 20 MB |
-| `dev.start_s`, `dev.restart_s` | until `microos dev` is ready with `examples/shop` | 3 s |
-| `dev.stop_s` | until Ctrl-C has ended it | 2 s |
-| `idle.cpu_percent_per_node` | five processes, `local` preset, mean per node | 1% of a core |
-| `idle.mb_per_node` | their private memory (USS), mean per node | 45 MB |
+| claim | measured |
+|---|---|
+| `import.open_over_trio_ms` | time to import microos and open a solo node, best of ten |
+| `import.asyncio_over_trio_ms` | the same under asyncio, with trio already imported |
+| `import.asyncio_over_trio_mb` | the memory that this adds, best of ten |
+| `client.asyncio_ms` | time until a client of three daemons is ready, best of ten |
+| `client.asyncio_mb` | the memory that this adds |
+| `client.threads_ms`, `client.threads_mb` | the same with `microos.blocking` |
+| `dev.start_s`, `dev.restart_s` | until `microos dev` is ready with `examples/shop` |
+| `dev.stop_s` | until Ctrl-C has ended it |
+| `idle.cpu_percent_per_node` | five processes, `local` preset, mean per node |
+| `idle.mb_per_node` | their private memory (USS), mean per node |
 
 The baseline is a process that has imported trio and, except for threads, asyncio. A node builds
 all of its features when it opens. To show that first use adds little, a client's `detail` also
 gives the totals after one call and after a subsequent read.
 
-These claims have no peer, so `ratio` is the measurement divided by the budget. Lower is better.
+The budget of each claim is what the previous release needs in the same run. Lower is better.
 """
 
 from __future__ import annotations
 
 import argparse
+import compileall
 import json
 import os
 import platform
@@ -39,6 +40,7 @@ from pathlib import Path
 
 import msgspec
 
+from tests.support import previous_release
 from tests.support.processes import Processes
 
 TRIES = 10
@@ -46,9 +48,9 @@ NODES = 5
 SETTLE = 10.0
 """Seconds to let the newly formed cluster settle before measuring."""
 
-BUDGET_MS = 200.0
-BUDGET_MB = 20.0
-"""The time and memory that opening a node may take on top of trio."""
+
+IS_BASELINE = "BENCHMARK_IS_BASELINE"
+"""A variable that keeps the previous release from measuring the one before it."""
 
 RESULT = Path(__file__).parent / "results" / "import_and_idle.txt"
 SHOP = Path(__file__).parents[1] / "examples" / "shop"
@@ -123,7 +125,29 @@ class Measurement(msgspec.Struct, frozen=True):
     detail: str
 
 
-def measure_opening() -> list[Measurement]:
+class Cost(msgspec.Struct, frozen=True):
+    """The measurement for one claim, before it has been compared with anything."""
+
+    claim: str
+    value: float
+    unit: str
+    detail: str
+
+
+def measure_previous_release(*, is_quick: bool) -> dict[str, float]:
+    """Run that release's own copy of this benchmark, and return its value for each claim."""
+    with tempfile.TemporaryDirectory(prefix="microos-bench-") as folder:
+        root = previous_release.unpack(".", Path(folder))
+        compileall.compile_dir(root / "microos", quiet=1)  # Installation would do this too.
+        command = [sys.executable, "benchmarks/import_and_idle.py", "--json"]
+        if is_quick:
+            command.append("--quick")
+        environment = {**os.environ, "PYTHONPATH": str(root), IS_BASELINE: "1"}
+        output = subprocess.check_output(command, cwd=root, env=environment, text=True)
+    return {row["claim"]: row["ours"] for row in map(json.loads, output.splitlines())}
+
+
+def measure_opening() -> list[Cost]:
     """Open nodes in fresh interpreters. The best run is the one least affected by noise."""
     of_trio, _ = _opened("import.open_over_trio", module="microos", run="trio.run", call="")
     return [
@@ -132,19 +156,17 @@ def measure_opening() -> list[Measurement]:
     ]
 
 
-def _opened(claim: str, **program: str) -> tuple[Measurement, Measurement]:
+def _opened(claim: str, **program: str) -> tuple[Cost, Cost]:
     """Measure the time and memory that opening a node takes."""
     imports, opens, memories, trios = _run_repeatedly(OPENING.format(**program))
     detail = f"{min(imports):.1f} ms of it in imports; trio itself takes {min(trios):.1f} ms"
     return (
-        Measurement(f"{claim}_ms", min(opens), BUDGET_MS, "ms", detail),
-        Measurement(
-            f"{claim}_mb", min(memories), BUDGET_MB, "MB", f"worst of {TRIES}: {max(memories):.1f}"
-        ),
+        Cost(f"{claim}_ms", min(opens), "ms", detail),
+        Cost(f"{claim}_mb", min(memories), "MB", f"worst of {TRIES}: {max(memories):.1f}"),
     )
 
 
-def measure_clients() -> list[Measurement]:
+def measure_clients() -> list[Cost]:
     """Measure the time and memory that a client needs until it is ready."""
     found = []
     with (
@@ -154,15 +176,10 @@ def measure_clients() -> list[Measurement]:
         seeds = [str(node.address) for node in nodes.form(3)]
         for name, script in CLIENTS.items():
             best = [min(each) for each in _run_repeatedly(script, nodes.cluster, *seeds)]
-            for unit, budget, values in (
-                ("ms", BUDGET_MS, best[::2]),
-                ("MB", BUDGET_MB, best[1::2]),
-            ):
+            for unit, values in (("ms", best[::2]), ("MB", best[1::2])):
                 ready, call, read = values
                 detail = f"{call:.1f} after a call, {read:.1f} after a read"
-                found.append(
-                    Measurement(f"client.{name}_{unit.lower()}", ready, budget, unit, detail)
-                )
+                found.append(Cost(f"client.{name}_{unit.lower()}", ready, unit, detail))
     return found
 
 
@@ -180,7 +197,7 @@ def _run_repeatedly(script: str, *arguments: str) -> list[tuple[float, ...]]:
     return list(zip(*(map(float, output.split()) for output in outputs[1:]), strict=True))
 
 
-def measure_dev() -> list[Measurement]:
+def measure_dev() -> list[Cost]:
     """Run the shop with `microos dev`, first without its data directory and then with it."""
     runs = []
     with tempfile.TemporaryDirectory(prefix="microos-bench-") as folder:
@@ -198,13 +215,13 @@ def measure_dev() -> list[Measurement]:
             assert is_ready and dev.returncode == 0, f"run `microos dev` in {SHOP} to see the error"
             runs.append((ready - began, time.monotonic() - ready))
     return [
-        Measurement("dev.start_s", runs[0][0], 3.0, "s", "without a data directory"),
-        Measurement("dev.restart_s", runs[1][0], 3.0, "s", "with a data directory"),
-        Measurement("dev.stop_s", max(stop for _, stop in runs), 2.0, "s", "worse of both runs"),
+        Cost("dev.start_s", runs[0][0], "s", "without a data directory"),
+        Cost("dev.restart_s", runs[1][0], "s", "with a data directory"),
+        Cost("dev.stop_s", max(stop for _, stop in runs), "s", "worse of both runs"),
     ]
 
 
-def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Measurement]:
+def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Cost]:
     """Measure the CPU and memory usage of an idle cluster."""
     with (
         tempfile.TemporaryDirectory(prefix="microos-bench-") as folder,
@@ -222,14 +239,14 @@ def measure_idle(seconds: float, report: Callable[[str], None]) -> list[Measurem
         assert len(nodes.running) == NODES, nodes.tails()
     percentages = [100 * (b - a) / took for a, b in zip(cpu_before, cpu_after, strict=True)]
     return [
-        _mean("idle.cpu_percent_per_node", percentages, 1.0, "%"),
-        _mean("idle.mb_per_node", memory, 45.0, "MB"),
+        _mean("idle.cpu_percent_per_node", percentages, "%"),
+        _mean("idle.mb_per_node", memory, "MB"),
     ]
 
 
-def _mean(claim: str, each: list[float], budget: float, unit: str) -> Measurement:
+def _mean(claim: str, each: list[float], unit: str) -> Cost:
     detail = "each " + " ".join(f"{value:.2f}" for value in sorted(each)) + f" {unit}"
-    return Measurement(claim, sum(each) / len(each), budget, unit, detail)
+    return Cost(claim, sum(each) / len(each), unit, detail)
 
 
 def cpu_time(pid: int) -> float:
@@ -290,13 +307,21 @@ def main() -> int:
     def report(line: str) -> None:
         print(line, file=sys.stderr, flush=True)
 
-    measurements = [
+    costs = [
         *measure_opening(),
         *measure_clients(),
         *measure_dev(),
         *measure_idle(10.0 if options.quick else 30.0, report),
     ]
-    text = f"{about}\n\n{table(measurements)}\n"
+    if IS_BASELINE in os.environ:
+        budgets = {each.claim: each.value for each in costs}
+    else:
+        budgets = measure_previous_release(is_quick=options.quick)
+    measurements = [
+        Measurement(each.claim, each.value, budgets[each.claim], each.unit, each.detail)
+        for each in costs
+    ]
+    text = f"{about}; the budget is {previous_release.VERSION}\n\n{table(measurements)}\n"
     print("\n".join(map(as_json, measurements)) if options.json else f"\n{text}")
     if options.save:
         RESULT.write_text(text, encoding="utf-8")

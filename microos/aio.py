@@ -16,18 +16,20 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, cast
 
-from microos._base.exports import dir_of_exports
-from microos._kernel.execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd
-from microos._kernel.execution.portal.front_ends import front_ends_of
-from microos._kernel.execution.portal.node_thread import NodeThread
-from microos._kernel.execution.portal.portal import Portal
-from microos._kernel.execution.portal.proxy import OnEntered, RunningBlock
-from microos._kernel.execution.portal.threads import BlockingFrontEnd
-from microos._node.internals import record_exit
-from microos._node.node import Node, current_node
-from microos._node.startup.open import OpenNode, opener
-from microos.service._service import Service
-from microos.settings import Settings
+from microos._base.exports import collector_paused, dir_of_exports
+
+with collector_paused():
+    from microos._kernel.execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd
+    from microos._kernel.execution.portal.front_ends import front_ends_of
+    from microos._kernel.execution.portal.node_thread import NodeThread
+    from microos._kernel.execution.portal.portal import Portal
+    from microos._kernel.execution.portal.proxy import OnEntered, RunningBlock
+    from microos._kernel.execution.portal.threads import BlockingFrontEnd
+    from microos._node.internals import record_exit
+    from microos._node.node import Node, current_node
+    from microos._node.startup.open import OpenNode, opener
+    from microos.service._service import Service
+    from microos.settings import Settings
 
 __all__ = ["Node", "current_node", "open"]
 __dir__ = dir_of_exports(globals())

@@ -22,21 +22,23 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from microos._base.exports import PUBLIC_MODULES, dir_of_exports
-from microos._kernel.execution.current_node import hosting_node, lazy_nodes, lazy_substitutes
-from microos._kernel.execution.handle import Handle
-from microos._kernel.execution.portal.front_ends import front_ends_of
-from microos._kernel.execution.portal.node_thread import NodeThread
-from microos._kernel.execution.portal.proxy import OnEntered, RunningBlock, handle_of
-from microos._kernel.execution.portal.threads import ThreadBlock
-from microos._node import node as _node
-from microos._node.internals import features_of, record_exit
-from microos._node.node import Node
-from microos._node.startup.open import opener
-from microos._node.startup.supervision import supervise
-from microos.service._service import Service
-from microos.settings import Settings
-from microos.task import _current
+from microos._base.exports import PUBLIC_MODULES, collector_paused, dir_of_exports
+
+with collector_paused():
+    from microos._kernel.execution.current_node import hosting_node, lazy_nodes, lazy_substitutes
+    from microos._kernel.execution.handle import Handle
+    from microos._kernel.execution.portal.front_ends import front_ends_of
+    from microos._kernel.execution.portal.node_thread import NodeThread
+    from microos._kernel.execution.portal.proxy import OnEntered, RunningBlock, handle_of
+    from microos._kernel.execution.portal.threads import ThreadBlock
+    from microos._node import node as _node
+    from microos._node.internals import features_of, record_exit
+    from microos._node.node import Node
+    from microos._node.startup.open import opener
+    from microos._node.startup.supervision import supervise
+    from microos.service._service import Service
+    from microos.settings import Settings
+    from microos.task import _current
 
 __all__ = ["LazyNode", "Node", "current_node", "current_task", "lazy", "open"]
 __dir__ = dir_of_exports(globals())

@@ -31,7 +31,6 @@ from microos._kernel.access_control import AccessControl
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.feed.last_known import is_copy
 from microos._kernel.consensus.log import ReplicatedLog
-from microos._kernel.consensus.member.leader_watch import LeaderWatch
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.quorum_check import QuorumCheck
 from microos._kernel.consensus.role import RaftRole
@@ -179,6 +178,7 @@ class Kernel:
 
     def _create_member_role(self, parts: GroupParts, current: CurrentGroup) -> RaftRole:
         # The code that holds a Raft log takes more than 1 MB, which clients needn't load.
+        from microos._kernel.consensus.member.leader_watch import LeaderWatch
         from microos._kernel.consensus.member.role import MemberRole
 
         watch = LeaderWatch(self.local, self.tasks, self.transport.links, self.members, self.log)

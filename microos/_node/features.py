@@ -1,10 +1,14 @@
-"""Builds a node's features on its kernel, in dependency order."""
+"""Builds a node's features on its kernel, in dependency order.
+
+A part that most processes never use is imported where it is created, here and in the features.
+Every web worker and script would otherwise pay for it, in memory and in the time to start.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
@@ -19,7 +23,6 @@ from microos.config._value import DeclaredValues
 from microos.db._application import ApplicationFinder
 from microos.db._databases import Databases
 from microos.discovery._catalog import ServiceCatalog
-from microos.discovery._declared import DeclaredInstance
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
 from microos.discovery._keeper import RegistrationKeeper
@@ -32,11 +35,9 @@ from microos.kv._buckets import Buckets
 from microos.kv._caching.loaders import LoaderWatch
 from microos.kv._caching.near_cache import NearCache
 from microos.kv._durable.store import DurableStore
-from microos.kv._engines.bucket import BucketEngines
 from microos.kv._kv import Kv
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.losses import DataLossReporter
-from microos.kv._memory.saved_keys import SavedKeys
 from microos.log._levels import LevelOverrides
 from microos.log._logs import Logs
 from microos.metrics._history import History
@@ -44,13 +45,10 @@ from microos.metrics._metrics import Metrics
 from microos.metrics._reporter import MetricReporter
 from microos.monitor._checks import CheckRunner
 from microos.monitor._crashes import MemberCrashes
-from microos.monitor._evaluator import HealthEvaluator
 from microos.monitor._health_endpoints import HealthEndpoints
 from microos.monitor._inventory import Inventory
-from microos.monitor._inventory_recorder import InventoryRecorder
 from microos.monitor._monitor import Monitor
 from microos.monitor._own_events import ClientEventSender
-from microos.monitor._platform_events import PlatformEvents
 from microos.monitor._reports import HealthReports
 from microos.monitor._snapshot import HealthSources
 from microos.router._router import Router
@@ -79,8 +77,10 @@ from microos.task._results import TaskResults
 from microos.task._store import TaskStore
 from microos.task._tasks import Tasks
 from microos.task._timer import TaskTimer
-from microos.task._worker import ChildProcesses, TaskWorker
 from microos.trace._traces import TraceExporter, Traces
+
+if TYPE_CHECKING:
+    from microos.task._worker import ChildProcesses, TaskWorker
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -195,6 +195,8 @@ def build_features(
     auth_state = auth_driver.log.state_machine
     RegistrationKeeper(kernel, registry, lambda name: name in auth_state.accounts).register()
     for server in external_servers(services):
+        from microos.discovery._declared import DeclaredInstance
+
         DeclaredInstance(kernel, registry, server).register(catalog)
 
     # Buckets, which live in the ring, in the Raft log or on an external engine.
@@ -274,7 +276,7 @@ def build_features(
         sync=sync,
         task_inspector=task_inspector,
     )
-    monitor = Monitor(kernel, discovery, inventory, health_reports, HealthEvaluator(sources))
+    monitor = Monitor(kernel, discovery, inventory, health_reports, sources)
     _register_recorders(kernel, discovery, inventory, event_parts)
 
     return Features(
@@ -332,12 +334,17 @@ def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
     """Create the three places where a bucket can live, and the interfaces to them."""
     settings = kernel.settings
     ring_store = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
-    has_engines = settings.kv.backend or settings.kv.backends
-    engines = BucketEngines(kernel, ring_store) if has_engines else None
+    engines = None
+    if settings.kv.backend or settings.kv.backends:
+        from microos.kv._engines.bucket import BucketEngines
+
+        engines = BucketEngines(kernel, ring_store)
     durable_store = DurableStore(kernel)
 
     losses = DataLossReporter(kernel, ring_store)
     if ring_store.mirror is not None:
+        from microos.kv._memory.saved_keys import SavedKeys
+
         SavedKeys(kernel, ring_store, losses.report_now)  # It registers itself with the kernel.
     near_cache = NearCache(kernel, ring_store.watches)
     buckets = Buckets(kernel, ring_store, durable_store, near_cache, settings.kv.timeout, engines)
@@ -360,6 +367,8 @@ def _build_worker(
     functions = [each for each in host.tasks() if not (has_runner and each.uses_process)]
     if not (host.is_worker and functions):
         return None
+    from microos.task._worker import TaskWorker
+
     worker = TaskWorker(task_store, feed, functions, children, eligibility)
     kernel.tasks.on_serving(worker.run)
     return worker
@@ -391,12 +400,16 @@ def _register_recorders(
     """Register the parts that write changes of the cluster to the inventory and the event log."""
     settings = kernel.settings
     if not kernel.local.never_holds_log:
+        from microos.monitor._inventory_recorder import InventoryRecorder
+
         InventoryRecorder(kernel, discovery, inventory).register()
     if not settings.event.platform:
         return
     if settings.client:
         ClientEventSender(kernel).register()
     else:
+        from microos.monitor._platform_events import PlatformEvents
+
         PlatformEvents(kernel, event_parts.writer, kernel.name).register()
 
 

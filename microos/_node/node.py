@@ -14,7 +14,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, TypeVarTuple, overload
 
 import trio
 
@@ -45,7 +45,6 @@ from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.execution.portal.threads import BlockingFrontEnd
 from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import NodeStatistics, QueueStatistics
-from microos._node.backup import backup, restore
 from microos._node.features import build_features
 from microos.auth._auth import Auth
 from microos.config._config import Config
@@ -54,7 +53,6 @@ from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
 from microos.event._groups.subscriber import ConsumerGroups
-from microos.event._log.local import EventLog
 from microos.gossip.members import GossipMember
 from microos.kv._kv import Kv
 from microos.log._logs import Logs
@@ -67,8 +65,11 @@ from microos.router._selection import Fallback
 from microos.service._service import Service
 from microos.sync._lock import Sync
 from microos.task._tasks import Tasks
-from microos.task._worker import TaskWorker
 from microos.trace._traces import TraceExporter, Traces
+
+if TYPE_CHECKING:
+    from microos.event._log.local import EventLog
+    from microos.task._worker import TaskWorker
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -586,6 +587,8 @@ class Node(NodeHandle):
             return bytes(await self._kernel.runtime.work(ask))
         log = self._event_log()
         buckets = self._features.buckets.durable.declared
+        from microos._node.backup import backup
+
         return await backup(
             self._kernel, log if events else None, buckets, stale=stale, timeout=timeout
         )
@@ -620,6 +623,8 @@ class Node(NodeHandle):
                 partial(member.restore, data, timeout, allow_unauthenticated=allow_unauthenticated)
             )
             return
+        from microos._node.backup import restore
+
         await restore(
             self._kernel,
             self._event_log(),

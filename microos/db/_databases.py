@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
-from typing import Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 import msgspec
 import trio
@@ -27,9 +27,6 @@ from microos._kernel.kernel import Kernel
 from microos.config._config import Config
 from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, url_text
-from microos.db._service import Assignments, ServedDatabase, assignments, build_database_service
-from microos.db._session_outbox import Outbox
-from microos.db._table import Table
 from microos.discovery._discovery import Discovery
 from microos.errors import (
     MicroosError,
@@ -44,6 +41,11 @@ from microos.router._routing import Routing
 from microos.service._service import Service
 from microos.sync._leader_task import LeaderTasks
 from microos.task._store import TaskStore
+
+if TYPE_CHECKING:
+    from microos.db._service import Assignments
+    from microos.db._session_outbox import Outbox
+    from microos.db._table import Table
 
 T = TypeVar("T")
 
@@ -168,6 +170,8 @@ class Databases(Handle):
             ValueError: If `name` is invalid.
         """
         require_str("database", database)
+        from microos.db._table import Table
+
         return Table(name, type, partial(self._call, database), self._events)
 
     @in_caller
@@ -266,6 +270,8 @@ class Databases(Handle):
 
         # Reserve the name before the first checkpoint, so that a concurrent call is rejected.
         self._reserved_names.add(name)
+        from microos.db._service import ServedDatabase, build_database_service
+
         database = ServedDatabase(
             self._kernel,
             self._discovery,
@@ -358,6 +364,8 @@ class Databases(Handle):
             kernel.tasks.spawn(store.close)
             return self._outboxes[store.name]
 
+        from microos.db._session_outbox import Outbox
+
         outbox = Outbox(self._events, self._tasks, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
         self._tasks.outboxes.append(store.holds_any)
@@ -437,6 +445,8 @@ class Databases(Handle):
                     f"database {name!r} is not registered (known databases: {names})"
                 )
             return {other: assignment for other, assignment in current.items() if other != name}
+
+        from microos.db._service import assignments
 
         await assignments(self._config).update(unassign, timeout=timeout)
 

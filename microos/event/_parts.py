@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,7 +22,6 @@ from microos.event._groups.lag import LagMeter
 from microos.event._groups.remedies import EventFailures
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._groups.subscriber import ConsumerGroups, GroupConsumer
-from microos.event._log.local import EventLog
 from microos.event._log.publisher import EventPublisher
 from microos.event._log.remote import RemoteLog
 from microos.event._messages.transient import MessageBus, MessageSubscriber
@@ -32,6 +32,9 @@ from microos.event._topic import (
     is_broker_topic,
 )
 from microos.event._writer import EventWriter
+
+if TYPE_CHECKING:
+    from microos.event._log.local import EventLog
 
 
 class EventParts:
@@ -55,7 +58,11 @@ class EventParts:
         self._clock = kernel.runtime.clock
 
         # Where events are stored. A client has no log of its own, so it uses that of a member.
-        self.log = None if kernel.settings.client else EventLog(kernel)
+        self.log: EventLog | None = None
+        if not kernel.settings.client:
+            from microos.event._log.local import EventLog
+
+            self.log = EventLog(kernel)
         self.store: EventStore = self.log or RemoteLog(kernel, EventPublisher(kernel))
         self.broker = _open_broker(kernel)
 

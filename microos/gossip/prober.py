@@ -52,7 +52,7 @@ INDIRECT_PROBES_MAX = 256
 LEAF_SILENCE = 1.5
 """Probe intervals without a message from a leaf after which its anchor probes it."""
 
-SOLE_ANCHOR_INTERVAL = 1.0
+SOLE_ANCHOR_INTERVAL = 2.0
 """The fewest seconds between the probes of a leaf that has no other member to fail over to."""
 
 OUTAGE_MEMORY = 300.0

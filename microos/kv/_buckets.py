@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from microos._kernel.kernel import Kernel
 from microos.errors import RejectedError
@@ -12,7 +12,6 @@ from microos.kv._caching.near_cache import NearCache
 from microos.kv._caching.near_cached_bucket import NearCachedBucket
 from microos.kv._durable.bucket import DurableBucket
 from microos.kv._durable.store import DurableStore
-from microos.kv._engines.bucket import BucketEngines
 from microos.kv._memory.bucket import (
     BUCKETS_MAX,
     InternalBucket,
@@ -20,6 +19,9 @@ from microos.kv._memory.bucket import (
     find_buckets,
 )
 from microos.kv._memory.driver import StoreDriver
+
+if TYPE_CHECKING:
+    from microos.kv._engines.bucket import BucketEngines
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 from functools import partial
 from math import inf
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import msgspec
 
@@ -34,7 +34,6 @@ from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError
 from microos.kv._buckets import Buckets
-from microos.metrics._archive import HistoryArchive
 from microos.metrics._ledger import current_callees
 from microos.metrics._traffic import (
     ARCHIVED_KINDS,
@@ -56,6 +55,9 @@ from microos.metrics._traffic import (
     service_of,
     start_of,
 )
+
+if TYPE_CHECKING:
+    from microos.metrics._archive import HistoryArchive
 
 NAMES_MAX = 200
 """The maximum number of endpoints to track individually.
@@ -206,6 +208,8 @@ class History(Handle):
         self._archive: HistoryArchive | None = None
         """None on a client, because only members store and read the archive."""
         if not kernel.settings.client:
+            from microos.metrics._archive import HistoryArchive
+
             self._archive = HistoryArchive(kernel, buckets)
         kernel.tasks.on_start(self._run)
         kernel.shutdown.on_leave(self._leave)

@@ -29,7 +29,6 @@ from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.errors import MicroosError, UnavailableError
 from microos.kv._buckets import Buckets
-from microos.metrics._gather import SCRAPED_TTL, MetricGathering
 from microos.metrics._ledger import BUCKET, MetricLedger
 from microos.metrics._process import (
     ProcessShare,
@@ -273,6 +272,8 @@ class MetricReporter:
         if kernel.settings.client and request.is_scrape:
             return await self._scrape_through_member(request, timeout)
 
+        from microos.metrics._gather import MetricGathering
+
         gathering = MetricGathering(kernel, self._ledger, request, timeout)
         report = await gathering.run(self._query)
         if request.purpose == "prometheus":
@@ -288,6 +289,8 @@ class MetricReporter:
         if is_recorded:
             self._unrecorded_until = None
         else:
+            from microos.metrics._gather import SCRAPED_TTL
+
             # Our reports say so for a while, because its next scrape may go to another node.
             self._unrecorded_until = self._clock.now() + SCRAPED_TTL
 

@@ -7,6 +7,8 @@ statistics aren't replicated, so reading them requires querying every node.
 from __future__ import annotations
 
 from collections import Counter
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,11 +22,14 @@ from microos._kernel.membership.health import HEALTH, health_of
 from microos.discovery._discovery import Discovery, nodes_serving
 from microos.discovery._record import services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
-from microos.monitor._evaluator import HealthEvaluator
 from microos.monitor._findings import Finding
 from microos.monitor._inventory import Inventory, Outage
 from microos.monitor._reports import ClusterChecks, HealthReports, ServiceHealth
+from microos.monitor._snapshot import HealthSources
 from microos.monitor._usage import ClusterUsage
+
+if TYPE_CHECKING:
+    from microos.monitor._evaluator import HealthEvaluator
 
 
 class NodeHealth(msgspec.Struct, frozen=True):
@@ -99,16 +104,22 @@ class Monitor(Handle):
         discovery: Discovery,
         inventory: Inventory,
         reports: HealthReports,
-        evaluator: HealthEvaluator,
+        sources: HealthSources,
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
         self._inventory = inventory
         self._reports = reports
-        self._evaluator = evaluator
+        self._sources = sources
         kernel.telemetry.add_cluster_metrics("services", self._instance_counts)
         if not kernel.settings.client:
-            kernel.telemetry.add_cluster_metrics("health", lambda _: evaluator.metrics())
+            kernel.telemetry.add_cluster_metrics("health", lambda _: self._evaluator.metrics())
+
+    @cached_property
+    def _evaluator(self) -> HealthEvaluator:
+        from microos.monitor._evaluator import HealthEvaluator
+
+        return HealthEvaluator(self._sources)
 
     @any_thread
     def services(self) -> tuple[ServiceHealth, ...]:

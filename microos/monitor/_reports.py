@@ -7,6 +7,7 @@ health evaluator applies its rules to them.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -25,7 +26,6 @@ from microos.config._value import DeclaredValues
 from microos.discovery._discovery import Discovery
 from microos.discovery._registration import Registration
 from microos.discovery._registry import Registry
-from microos.event._log.local import EventLog
 from microos.gossip.members import MemberState
 from microos.kv._kv import Kv
 from microos.monitor._checks import CheckResult, CheckRunner
@@ -34,6 +34,9 @@ from microos.monitor._reachability import ReachabilityReport, ReachabilityTester
 from microos.monitor._symptoms import collect_symptoms, read_symptoms
 from microos.monitor._usage import ResourceUsage, UsageAndSymptoms, usage_from_metrics
 from microos.router._routing import Routing
+
+if TYPE_CHECKING:
+    from microos.event._log.local import EventLog
 
 CHECKS = "microos.checks"
 """The internal endpoint that returns a node's `CheckResult` list."""

@@ -3,11 +3,13 @@
 Ages are sent instead of times, so that a report doesn't depend on the node's wall clock.
 """
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from math import inf
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
@@ -16,12 +18,14 @@ from microos._base.codec import Decoder
 from microos._kernel.kernel import Kernel
 from microos.config._value import DeclaredValues
 from microos.errors import NoQuorumError, RemoteProtocolError
-from microos.event._log.local import EventLog
 from microos.kv._kv import Kv
 from microos.log._recent import LogLine, LogQuery, recent
 from microos.monitor._reachability import MISSING_WINDOW
 from microos.router._outliers import Ejection
 from microos.router._routing import Routing
+
+if TYPE_CHECKING:
+    from microos.event._log.local import EventLog
 
 ITEMS_MAX = 64
 """The maximum number of symptoms of each kind in a report."""

@@ -22,7 +22,6 @@ PRESETS: dict[str, dict[str, Any]] = {
         "raft": {"quiet": 2.0},
         "rpc": {"remote_traceback": True},
         "ring": {"replace_after": 3.0, "batch_window": 0.3, "batch_window_max": 1.0},
-        "kv": {"compare_interval": 2.0},
     },
     "lan": {},
     "wan": {

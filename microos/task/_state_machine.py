@@ -79,7 +79,14 @@ from microos.task._record import (
 )
 from microos.task._sagas import add_compensation, forbids, record_step, take_due_compensations
 from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord
-from microos.task._table import TaskTable, TaskTableState, first_time, key_of, keys_until
+from microos.task._table import (
+    TaskTable,
+    TaskTableState,
+    first_time,
+    key_of,
+    keys_until,
+    priority_of,
+)
 from microos.task._worker_table import AssignedAttempt, WorkerTable, WorkerTableState
 
 NUMBER = 13
@@ -588,6 +595,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             else:
                 heappop(order)
                 passed.append(name)
+        self._assign_urgent_ahead()
         self._assign_ahead()
         self.tasks.changed_queues.clear()
 
@@ -597,6 +605,22 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             if order:
                 # It goes to the back, or it could use up the budget of every command.
                 turns[name].last_fence = self._next_serial()
+
+    def _assign_urgent_ahead(self) -> None:
+        """Send a new task to where less urgent ones are waiting, or they would start before it."""
+        for name in sorted(self.tasks.changed_queues):
+            for session in sorted(self.workers.offers.get(name, ())):
+                while not self._has_worked_enough and self._is_next_urgent(name, session):
+                    if not self._assign_next_ahead(name, session):
+                        break
+
+    def _is_next_urgent(self, name: str, session: int) -> bool:
+        entry = self._head_of_queue(name)
+        return entry is not None and self.workers.outranks(session, name, priority_of(entry))
+
+    def _head_of_queue(self, name: str) -> bytes | None:
+        lanes = self.tasks.queues.get(name)
+        return min(queue[0] for queue in lanes.values()) if lanes else None
 
     def _assign_ahead(self) -> None:
         """Give a worker two more tasks for each quick one, from those that no free worker took.
@@ -625,10 +649,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         )
 
     def _assign_next_ahead(self, name: str, session: int) -> bool:
-        lanes = self.tasks.queues.get(name)
-        if not lanes or name not in self.workers.offers:
+        entry = self._head_of_queue(name)
+        if entry is None or name not in self.workers.offers:
             return False
-        key = key_of(min(queue[0] for queue in lanes.values()))
+        key = key_of(entry)
         self._work += (
             ASSIGNMENT_WORK + self.tasks.work_to_read(key) + len(self.workers.offers[name])
         )
@@ -684,7 +708,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task.progress_data = b""
         self.tasks.put(key, task)
         function = self.workers.offers[task.name][session]
-        attempt = AssignedAttempt(key, function, task.is_isolated)
+        attempt = AssignedAttempt(key, function, task.is_isolated, priority=task.priority)
         self.workers.assign(session, task.fence, attempt, self.uptime)
         self._notified[session] = None
 

@@ -450,6 +450,10 @@ def key_of(entry: bytes) -> str:
     return entry[_sort_key.size :].decode()
 
 
+def priority_of(entry: bytes) -> int:
+    return limits.TASK_PRIORITY_MAX - entry[0]
+
+
 def time_of(entry: bytes) -> float:
     _, microseconds, _ = _sort_key.unpack_from(entry)
     return float(microseconds / 1e6)

@@ -37,6 +37,7 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     """On the uptime. `WorkerTable.assign` sets it."""
     compensations: tuple[str, ...] = ()
     """The keys of the compensations that are waiting for this cancelled attempt to end."""
+    priority: int = 0
 
 
 class TrackRecord(msgspec.Struct, array_like=True, gc=False):
@@ -327,14 +328,24 @@ class WorkerTable:
             return False
         return self._running_on[session, function.name] + resting < function.concurrency
 
-    def has_room_ahead(self, session: int, function: FunctionSpec) -> bool:
+    def has_room_ahead(self, session: int, function: FunctionSpec, priority: int) -> bool:
         """Return whether a task may wait on a worker whose child processes are all busy."""
         newest = self._newest_declaration(function.name)
         if not (function.may_be_assigned_ahead and newest.may_be_assigned_ahead):
             return False
         processes = self.process_capacity(self.state.workers[session].registration)
-        has_room = self._processes_on[session] < ATTEMPTS_PER_PROCESS * processes
-        return has_room and self.is_below_concurrency(session, function)
+        limit = ATTEMPTS_PER_PROCESS * processes
+        if self._processes_on[session] >= limit and self.outranks(session, function.name, priority):
+            limit *= 2  # That is one urgent task for each one that it has to overtake.
+        return self._processes_on[session] < limit and self.is_below_concurrency(session, function)
+
+    def outranks(self, session: int, name: str, priority: int) -> bool:
+        """Return whether a less urgent task of this function may be waiting on a worker."""
+        worker = self.state.workers[session]
+        if self._processes_on[session] <= self.process_capacity(worker.registration):
+            return False
+        attempts = worker.attempts.values()
+        return any(each.priority < priority and each.function.name == name for each in attempts)
 
     def is_below_concurrency(self, session: int, function: FunctionSpec) -> bool:
         return self._running_on[session, function.name] < function.concurrency

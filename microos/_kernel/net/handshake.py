@@ -54,7 +54,6 @@ from microos._base.security.user_credential import NO_PROOF, NONCE_SIZE, PROOF_S
 from microos._base.types import Address, BootId, NodeId
 from microos._kernel.net import wire
 from microos._kernel.net.network import ByteStream, TlsSession, TlsSessionFactory
-from microos._kernel.net.tls_stream import start_tls
 from microos._kernel.net.wire import Channel, FrameReader
 from microos.errors import RemoteProtocolError
 
@@ -244,6 +243,8 @@ class HandshakeConnection:
             DecryptionError: If the peer doesn't speak TLS or doesn't belong to this cluster.
             trio.BrokenResourceError: If the connection closes during the handshake.
         """
+        from microos._kernel.net.tls_stream import start_tls
+
         tls_stream = await start_tls(self.stream, session, clock, received)
         self.stream = tls_stream
         self.certified_node = tls_stream.node_id

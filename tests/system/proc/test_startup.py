@@ -46,6 +46,8 @@ NOT_FOR_CLIENTS = (
     ),
     *("_kernel.formation.bootstrap", "_kernel.net.local"),
     "_kernel.storage.wal",
+    *("_node.backup", "db._service", "db._table", "event._log.local", "kv._engines.bucket"),
+    *("metrics._gather", "monitor._evaluator", "task._worker"),
     *("raft.autopilot", "raft.bootstrap", "raft.core", "raft.log", "raft.messages"),
 )
 
@@ -68,3 +70,12 @@ def test_a_connected_client_has_loaded_only_what_it_needs(client: Any) -> None:
 
 def test_first_use_of_a_feature_imports_nothing_in_the_thread_of_the_node(client: Any) -> None:
     assert client["in_node_thread"] == []
+
+
+@pytest.mark.parametrize("prelude", ["", "gc.disable()", "gc.freeze()"])
+def test_importing_leaves_the_garbage_collector_as_the_host_has_set_it(prelude: str) -> None:
+    state = "(gc.isenabled(), gc.get_freeze_count() > 1000)"
+    lines = ["import gc", prelude, f"before = {state}", "import microos.blocking, microos.aio"]
+    script = "\n".join([*lines, f"assert {state} == before"])
+
+    subprocess.run([sys.executable, "-c", script], timeout=TIMEOUT, check=True)

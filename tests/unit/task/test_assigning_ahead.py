@@ -125,6 +125,7 @@ def test_waiting_tasks_keep_their_order_and_yield_to_priorities_and_cancellation
         await cluster.sleep(2.0)
 
         assert machine.started.index("urgent") == machine.started_before["urgent"]
+        assert machine.started.index("urgent") == machine.started.index("brief-15") + 1
         machine.started.remove("urgent")
         assert machine.started == [each.id for each in handles]
 
