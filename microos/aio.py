@@ -16,7 +16,8 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, cast
 
-from microos._base.exports import collector_paused, dir_of_exports
+from microos._base.collector import collector_paused
+from microos._base.exports import dir_of_exports
 
 with collector_paused():
     from microos._kernel.execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd

@@ -7,39 +7,14 @@ then deferred until the exported name is first accessed.
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dis import get_instructions
 from importlib import import_module
 from types import CodeType
 from typing import Any
 
-LARGE_IMPORT = 10_000
-"""The number of new objects from which it pays to spare them two collections."""
-
-
-@contextmanager
-def collector_paused() -> Iterator[None]:
-    """Import modules without searching their objects for garbage again and again.
-
-    We don't leave them frozen, which would save the search at exit too. `gc.freeze` takes the
-    host's objects along, and a file that the host has left open might then never be flushed.
-    """
-    if not gc.isenabled():
-        yield
-        return
-    gc.disable()
-    try:
-        yield
-    finally:
-        young_objects, _, _ = gc.get_count()
-        if young_objects > LARGE_IMPORT and not gc.get_freeze_count():
-            # The round trip moves everything to the oldest generation, without looking at it.
-            gc.freeze()
-            gc.unfreeze()
-        gc.enable()
+from microos._base.collector import collector_paused
 
 
 def export_lazily(namespace: dict[str, Any]) -> None:

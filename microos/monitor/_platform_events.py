@@ -62,6 +62,9 @@ BATCH_WINDOW = 0.1
 Without batching, every config change would require an additional write to the Raft log.
 """
 
+RETRY_DELAY = 1.0
+"""Seconds between attempts to publish an event, until it has been queued for too long."""
+
 _decode_batch: Decoder[list[OwnEvent]] = Decoder(
     Annotated[list[OwnEvent], msgspec.Meta(max_length=BATCH_SIZE)]
 )
@@ -128,6 +131,9 @@ class PlatformEvents:
             if batch:
                 try:
                     await self._publish(batch, self._name, QUEUE_TTL)
+                except UnavailableError:  # For example, this node's disk has failed for a moment.
+                    self._queue.extendleft(reversed(batch))
+                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
                 except MicroosError:
                     self._kernel.runtime.counters["events.platform_lost"] += len(batch)
             else:

@@ -9,10 +9,9 @@ from typing import Any
 PRESETS: dict[str, dict[str, Any]] = {
     "local": {
         "gossip": {
-            "probe_interval": 0.5,
             "probe_timeout_min": 0.1,
             "probe_timeout_max": 0.2,
-            "suspicion_factor": 3.0,
+            "suspicion_factor": 1.5,
             "refused_wait": 0.1,
             "eager_delay": 0.001,
             "exchange_timeout": 1.0,

@@ -13,6 +13,7 @@ When the block exits, the steps are undone in reverse order.
 
 from __future__ import annotations
 
+import atexit
 import dataclasses
 from collections.abc import (
     AsyncIterator,
@@ -32,6 +33,7 @@ import trio
 
 from microos._base.app_name import web_application_name
 from microos._base.app_server import AppServer, current_server, current_web_server
+from microos._base.collector import freeze_if_harmless
 from microos._base.telemetry import sentry
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.execution.portal.front_ends import (
@@ -296,3 +298,6 @@ def _choose_settings(
     if seeds:
         chosen = chosen.replace(node="")  # An argument takes precedence over MICROOS_NODE.
     return without_application(chosen, keep=arguments), was_networked
+
+
+atexit.register(freeze_if_harmless)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -79,3 +80,44 @@ def test_importing_leaves_the_garbage_collector_as_the_host_has_set_it(prelude: 
     script = "\n".join([*lines, f"assert {state} == before"])
 
     subprocess.run([sys.executable, "-c", script], timeout=TIMEOUT, check=True)
+
+
+HOST = """
+import atexit, gc
+atexit.register(lambda: print("frozen" if gc.get_freeze_count() > 1000 else "collected"))
+import microos.blocking
+
+class Report:
+    def __del__(self):
+        print("finalized")
+
+def lines():
+    try:
+        yield
+    finally:
+        print("finalized")
+
+with microos.blocking.open(settings=microos.Settings.local()) as node:
+    node.kv.bucket("counts").incr("visits")
+"""
+
+
+@pytest.mark.parametrize(
+    ("leftover", "expected"),
+    [
+        ("", ["frozen"]),
+        ("report = Report()", ["collected", "finalized"]),
+        ("started = lines(); next(started)", ["collected", "finalized"]),
+        ("file = open('report.txt', 'w')", ["collected"]),
+        ("import sqlite3", ["collected"]),
+        ("import msgpack", ["collected"]),
+    ],
+)
+def test_the_exit_skips_collection_only_if_the_host_has_nothing_to_finalize(
+    leftover: str, expected: list[str], tmp_path: Path
+) -> None:
+    command = [sys.executable, "-c", HOST + leftover]
+
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=TIMEOUT)
+
+    assert output.split() == expected

@@ -114,3 +114,20 @@ def test_a_batch_that_a_client_sends_twice_is_stored_once_under_its_name() -> No
         assert event.value["by"] == cluster[1].name
 
     run_cluster(scenario, 2, settings=SETTINGS, platform_events=True, first=0)
+
+
+def test_events_wait_while_their_node_rejects_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def reject(*_: object) -> None:
+        raise UnavailableError("this node is rejecting writes")
+
+    async def scenario(cluster: Cluster) -> None:
+        monkeypatch.setattr("microos.event._writer.EventWriter.append", reject)
+        await form_cluster(cluster)
+        await cluster.sleep(5.0)
+        monkeypatch.undo()
+        await cluster.sleep(2.0)
+
+        [event] = await cluster[0].events.search("microos.member.joined")
+        assert event.value["node"] == cluster[0].name
+
+    run_cluster(scenario, 1, settings=SETTINGS, platform_events=True, first=0)
