@@ -51,7 +51,8 @@ def freeze_if_harmless() -> None:
         if any(_hides_finalizers(*each) for each in sys.modules.copy().items()):
             return
         objects = gc.get_objects()
-        finalizing = {kind for kind in set(map(type, objects)) if hasattr(kind, "__del__")}
+        kinds = dict.fromkeys(map(type, objects))
+        finalizing = {kind for kind in kinds if hasattr(kind, "__del__")}
         if all(_is_finished(each) for each in objects if type(each) in finalizing):
             gc.freeze()
 

@@ -14,8 +14,6 @@ from importlib import import_module
 from types import CodeType
 from typing import Any
 
-from microos._base.collector import collector_paused
-
 
 def export_lazily(namespace: dict[str, Any]) -> None:
     """Install `__getattr__` and `__dir__` in the calling package, to load its `__all__` lazily."""
@@ -45,8 +43,7 @@ def _import_export(namespace: dict[str, Any], package_code: CodeType, name: str)
     # The names differ if the package has `from module import original_name as name`.
     module, original_name = _imports(package_code)[name]
     try:
-        with collector_paused():
-            value = getattr(import_module(module), original_name)
+        value = getattr(import_module(module), original_name)
     except ImportError as error:
         return _unavailable(f"{namespace['__name__']}.{name}", error)
     namespace[name] = value  # From now on, Python finds it without calling `__getattr__`.

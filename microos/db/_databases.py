@@ -27,6 +27,8 @@ from microos._kernel.kernel import Kernel
 from microos.config._config import Config
 from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, url_text
+from microos.db._session_outbox import Outbox
+from microos.db._table import Table
 from microos.discovery._discovery import Discovery
 from microos.errors import (
     MicroosError,
@@ -44,8 +46,6 @@ from microos.task._store import TaskStore
 
 if TYPE_CHECKING:
     from microos.db._service import Assignments
-    from microos.db._session_outbox import Outbox
-    from microos.db._table import Table
 
 T = TypeVar("T")
 
@@ -170,8 +170,6 @@ class Databases(Handle):
             ValueError: If `name` is invalid.
         """
         require_str("database", database)
-        from microos.db._table import Table
-
         return Table(name, type, partial(self._call, database), self._events)
 
     @in_caller
@@ -363,8 +361,6 @@ class Databases(Handle):
             # An earlier call has started this table's relay, with connections of its own.
             kernel.tasks.spawn(store.close)
             return self._outboxes[store.name]
-
-        from microos.db._session_outbox import Outbox
 
         outbox = Outbox(self._events, self._tasks, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
