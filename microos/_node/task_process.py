@@ -1,9 +1,11 @@
 """The programs of the children that run `def` tasks, and of their fork server.
 
-A child inherits the application from the fork server, or else imports it. It then opens a client
-node with its parent's front end, middleware and lifespan hooks. That node announces no service, and
-holds only the locks that tasks acquire. It runs the attempts that the parent sends
-(`task/_process_pool.py`), one at a time, until the parent closes the socket.
+A child inherits the application from the fork server, or else imports it. It runs the attempts that
+the parent sends (`task/_process_pool.py`), one at a time, until the parent closes the socket.
+
+Its node is a client with the parent's front end, middleware and lifespan hooks, which announces no
+service, and holds only the locks that tasks acquire. Opening it touches so much code that the child
+stops sharing most of its memory with the fork server, so that is put off until the node is needed.
 """
 
 from __future__ import annotations
@@ -22,19 +24,26 @@ from functools import partial
 from importlib import import_module
 from multiprocessing import spawn
 from pathlib import Path
+from random import Random
 from typing import Any, NamedTuple, NoReturn
 
 import trio
 
 from microos._base import limits, platform
 from microos._base.app_server import SERVER_SIGNALS
+from microos._base.clock import SystemClock, next_second
+from microos._base.exceptions import unwrap_group
 from microos._base.forks import close_in_children
-from microos._base.telemetry import sentry
+from microos._base.security.access import Authorizer
+from microos._base.telemetry import sentry, span_recorder
+from microos._base.telemetry.durations import outcome_labels
+from microos._base.telemetry.identity import identify
 from microos._base.telemetry.log_record import describe_error, safe_excerpt
 from microos._base.test_runs import join_test_run
 from microos._base.types import Address, BootId
 from microos._endpoints.remote import DECLARATION
 from microos._kernel.execution.current_node import (
+    deferred_node,
     hosting_node,
     lazy_nodes,
     lazy_substitutes,
@@ -46,7 +55,9 @@ from microos._kernel.execution.portal.front_ends import (
     same_loop_adapter,
 )
 from microos._kernel.execution.portal.node_thread import NodeThread
-from microos._kernel.execution.portal.threads import ThreadBlock
+from microos._kernel.execution.portal.portal import Portal
+from microos._kernel.execution.portal.threads import BlockingFrontEnd, ThreadBlock
+from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
 from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import Registrations, WorkerRegistration
@@ -54,29 +65,41 @@ from microos._kernel.workers.secret_keys import check_secret_keys
 from microos._kernel.workers.siblings import live_processes
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._node.startup.open import opener
+from microos._node.startup.host import make_observer
+from microos._node.startup.open import CONNECT_TIMEOUT, OpenNode, opener
 from microos.log._forwarding import forward_logs, pack_exception
+from microos.log._levels import apply_overrides
 from microos.log._output import pause_log_threads
-from microos.service._service import Service, unannounced_service
-from microos.task._attempt import AttemptEnd, LocalAttempt
+from microos.metrics._process import has_application_metrics
+from microos.service._host import traced_subscriber
+from microos.service._service import Service, tasks_of, unannounced_service
+from microos.service._serving import HandlerRunner, serve_endpoints
+from microos.task._assignments import Assignment
+from microos.task._attempt import AttemptEnd, AttemptHost, LocalAttempt
 from microos.task._child_messages import (
     LENGTH,
     ChildApplication,
+    ChildAssignment,
     ChildFailed,
     ChildFinished,
     ChildFlushing,
     ChildLog,
+    ChildLogLevels,
+    ChildOpened,
     ChildProgress,
     ChildReady,
+    ChildRegistered,
     ChildReturned,
     ChildSetup,
+    ChildTelemetry,
     ForkServerLoaded,
     ImportPath,
     frame,
 )
 from microos.task._context import AppOrigin, task_caller
+from microos.task._current import running_attempt
 from microos.task._fork_server import obstacle_to_forking, serve_forks
-from microos.task._function import task_modules
+from microos.task._function import BoundTask, task_modules
 from microos.task._importability import MAIN_MODULES, resolve
 from microos.task._keeper import fork_under_keeper
 from microos.task._loaded_code import only_importing, require_unchanged
@@ -85,6 +108,9 @@ from microos.trace._instrumentation import instrument
 
 AGENT_POLL_INTERVAL = 0.5
 """Seconds between checks of whether the agent has been replaced."""
+
+SHORT_TIMEOUT = 10.0
+"""A task whose timeout is shorter than this many seconds has no time to wait for a node to open."""
 
 
 class LoadedApplication(NamedTuple):
@@ -147,7 +173,7 @@ def run_child(descriptors: list[int], loaded: LoadedApplication | None = None) -
     try:
         _TaskProcess(parent, setup).run(loaded)
     except BaseException as error:
-        parent.send(describe_failure(error))
+        parent.send(describe_failure(unwrap_group(error)))
         exit_now(1)
     exit_now(0)
 
@@ -206,10 +232,10 @@ class _Parent:
         self._is_forked = True
         self.socket.close()
 
-    def send(self, message: object) -> None:
-        """Send a message from any thread."""
+    def send(self, *messages: object) -> None:
+        """Send messages from any thread."""
         if not self._is_forked:
-            data = frame(message)
+            data = b"".join(map(frame, messages))
             with self._sending, suppress(OSError):  # This process is about to die with its parent.
                 self.socket.sendall(data)
 
@@ -294,6 +320,8 @@ class ChildNodes:
 
     def node_for_lazy(self) -> Any:
         """Return the node that stands in for the application's `blocking.lazy` node."""
+        for open_now in deferred_node:
+            open_now()
         node = self.node or hosting_node.get()  # Lifespan hooks run before `node` is set.
         if node is not None and not self._is_fork:
             return front_ends_of(node).node_for_threads
@@ -335,13 +363,56 @@ async def _follow_agent(kernel: Kernel, directory: Path) -> None:
             known = current
 
 
+class _ForwardedTelemetry:
+    """Collects the spans and durations of attempts that began without a node, for the parent."""
+
+    def __init__(self, setup: ChildSetup) -> None:
+        trace = setup.settings.trace
+        # The rate is zero because the parent decides which traces to retain.
+        self.recorder = span_recorder.SpanRecorder(
+            SystemClock.timer,
+            SystemClock.wall,
+            Random(),
+            sample=trace.sample,
+            slow=trace.slow,
+            rate=0,
+            ttl=trace.ttl,
+        )
+        self._durations: list[tuple[str, str, str, float]] = []
+
+    def add(self, name: str, error: BaseException | None, duration: float) -> None:
+        self._durations.append((name, *outcome_labels(error), duration))
+
+    def take(self) -> ChildTelemetry:
+        self.recorder.synchronize()
+        durations, self._durations = self._durations, []
+        return ChildTelemetry(self.recorder.hand_over(), durations)
+
+
 class _TaskProcess:
+    _host: AttemptHost
+    _functions: dict[str, BoundTask]
+    """What the next attempt runs with. Both are replaced when the node opens."""
+
     def __init__(self, parent: _Parent, setup: ChildSetup) -> None:
         self._parent = parent
         self._setup = setup
         self._cleanup = ExitStack()
         self._nodes = ChildNodes(setup, self._cleanup)
         self._main_thread = MainThread(setup.application.directory)
+        self._telemetry = _ForwardedTelemetry(setup)
+        self._observe = make_observer(None)
+        self._is_busy = False
+
+        # The stages of opening the node, in order.
+        self._node_wanted = trio.Event()
+        self._registered = trio.Event()
+        self._seeds: list[Address] = []
+        self._is_node_usable = False
+        self._opening_ended = threading.Event()
+        """Set once tasks may use the node, or once it is clear that they never will."""
+        self._node_scope = trio.CancelScope()
+        """Cancelling this closes the node, without interrupting its lifespan hooks."""
 
     def run(self, loaded: LoadedApplication | None) -> None:
         application = self._setup.application
@@ -351,62 +422,168 @@ class _TaskProcess:
             else:
                 _substitute_lazy_nodes(application, self._nodes.node_for_lazy)
             forward_logs(lambda data: self._parent.send(ChildLog(data)), self._setup.log_levels)
-            serve = partial(self._serve, self._nodes.opener(loaded.services, loaded.middleware))
+            check_secret_keys(application.secret_keys, self._observe)
+            open_node = self._nodes.opener(loaded.services, loaded.middleware)
+            serve = partial(self._serve, loaded, open_node)
             self._main_thread.serve_during(
                 partial(_run_with_front_end, application.front_end, serve)
             )
 
     async def _serve(
-        self,
-        open_node: Callable[[AdapterFactory], AbstractAsyncContextManager[Node]],
-        make_adapter: AdapterFactory,
+        self, loaded: LoadedApplication, open_node: OpenNode, make_adapter: AdapterFactory
     ) -> None:
-        """Open the node, and run the parent's assignments until it closes the socket."""
-        parent = self._parent
-        async with open_node(make_adapter) as node:
-            self._nodes.node = node
-            task_caller.set(self._main_thread.call)
-            features = features_of(node)
-            kernel = features.kernel
-            self._nodes.follow_agent(kernel)
-            check_secret_keys(self._setup.application.secret_keys, kernel.runtime.observe)
-            if not await self._wait_serving(features.host.serving):
-                return
-            functions_by_name = {task.endpoint.name: task for task in features.host.tasks()}
+        """Run the parent's assignments until it closes the socket."""
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._receive_all)
+                if not self._needs_node_from_start(loaded):
+                    self._start_without_node(loaded.services, nursery)
+                    nursery.start_soon(self._forward_telemetry)
+                    await self._node_wanted.wait()
+                if not self._node_scope.cancel_called:
+                    async with open_node(make_adapter) as node:
+                        with self._node_scope:
+                            await self._start_using(node)
+                            await trio.sleep_forever()
+                nursery.cancel_scope.cancel()
+        finally:
+            self._opening_ended.set()
 
-            # The parent needs the boot IDs of our nodes to free their locks if this process dies.
-            boot_ids = (kernel.local.boot, *self._nodes.early_boots)
-            parent.send(ChildReady(node.id, boot_ids))
+    def _needs_node_from_start(self, loaded: LoadedApplication) -> bool:
+        if loaded.middleware or any(each.lifespans for each in self._setup.application.services):
+            return True  # The node runs middleware and lifespan hooks.
+        if has_application_metrics() or span_recorder.external_tracer is not None:
+            return True
+        if self._nodes.early_boots:
+            return True  # Tasks can already take locks, so the parent must hear of that node.
+        # A node that is slow or fails to open costs a task nothing, unless that task has started.
+        options = [task.options for task in tasks_of(loaded.services)]
+        return any(each.at_most_once or each.timeout < SHORT_TIMEOUT for each in options)
 
+    def _start_without_node(self, services: list[Service], nursery: trio.Nursery) -> None:
+        """Build the handlers that the node would, and have `current_node()` open it."""
+
+        def spawn_task(function: Callable[[], Any]) -> bool:
+            with suppress(RuntimeError):  # The nursery has closed.
+                nursery.start_soon(function)
+                return True
+            return False
+
+        setup = self._setup
+        clock = SystemClock()
+        portal = Portal(spawn_task)
+        runner = HandlerRunner(BlockingFrontEnd(portal, 1, self._observe), node=None)
+        handlers = serve_endpoints(
+            services,
+            application=runner,
+            threads=runner,
+            clock=TrioScheduler(clock),
+            observe=self._observe,
+            entropy=os.urandom,
+            settings=setup.settings.rpc,
+            access=Authorizer("", lambda denial: None),  # An attempt has no caller to authorize.
+        )
+        recorder = self._telemetry.recorder
+        self._functions = {}
+        for task in tasks_of(services):
+            name = task.name
+            handler = traced_subscriber(name, handlers[name], recorder, self._telemetry, clock)
+            self._functions[name] = BoundTask(task, handler, uses_process=True)
+        self._host = AttemptHost(
+            setup.parent_id,
+            clock,
+            self._observe,
+            portal,
+            lambda: features_of(self._wait_for_node()).task_store,
+        )
+
+        identify(setup.parent_name, (services[0].name, services[0].version))
+        span_recorder.recorders.append(recorder)
+        deferred_node.append(self._node_for_task)
+        self._parent.send(ChildReady())
+
+    def _wait_for_node(self) -> Node:
+        """Open the node if necessary. This is called in the application's threads."""
+        portal = self._host.portal
+        if not self._is_node_usable and not portal.is_in_node_thread():
+            portal.check_process()
+            portal.post(self._node_wanted.set)
+            self._opening_ended.wait()
+        if self._nodes.node is None or not self._is_node_usable:
+            raise RuntimeError("the node of this task's process is not open")
+        return self._nodes.node
+
+    def _node_for_task(self) -> Any:
+        node = self._wait_for_node()
+        return None if running_attempt.get() is None else front_ends_of(node).node_for_threads
+
+    async def _start_using(self, node: Node) -> None:
+        """Register the node with the parent, and hand it to the tasks once it has its state."""
+        features = features_of(node)
+        kernel = features.kernel
+        self._nodes.node = node
+        self._nodes.follow_agent(kernel)
+        # The parent needs the boot IDs of our nodes to free their locks if this process dies.
+        self._parent.send(ChildOpened(node.id, (kernel.local.boot, *self._nodes.early_boots)))
+        await self._registered.wait()
+        if not features.host.serving.is_set():
+            kernel.members.update_seeds(self._seeds, [])
+        await features.host.serving.wait()
+
+        self._host = AttemptHost.of(features.task_store)
+        self._functions = {task.endpoint.name: task for task in features.host.tasks()}
+        self._is_node_usable = True
+        self._opening_ended.set()
+        if deferred_node:
+            span_recorder.recorders.remove(self._telemetry.recorder)
+        else:
+            self._parent.send(ChildReady())
+
+    async def _receive_all(self) -> None:
+        """Handle the parent's messages, and stop the node once the last attempt has ended."""
+        task_caller.set(self._main_thread.call)
+        async with trio.open_nursery() as attempts:
             while True:
-                # `receive` blocks, so wait for data first. Otherwise, the node would stall for as
-                # long as this child is idle.
-                await trio.lowlevel.wait_readable(parent.socket)
-                message = parent.receive()
-                if message is None:  # The parent has closed the socket.
-                    return
-                task_modules.update(message.task_modules)
-                assignment = message.assignment
-                function = functions_by_name[assignment.name]
-                attempt = LocalAttempt(
-                    features.task_store, function, assignment, parent, is_in_child=True
-                )
-                end = await attempt.run()
-                await self._report(end)
+                # `receive` blocks, so wait for data first. Otherwise, the node would stall.
+                await trio.lowlevel.wait_readable(self._parent.socket)
+                match self._parent.receive():
+                    case ChildAssignment(assignment, modules):
+                        task_modules.update(modules)
+                        attempts.start_soon(self._run_attempt, assignment)
+                    case ChildLogLevels(overrides):
+                        apply_overrides(overrides)
+                    case ChildRegistered(seeds):
+                        self._seeds = seeds
+                        self._registered.set()
+                    case None:
+                        break
+            # An interrupted task may need the node to clean up. The parent can't respond anymore,
+            # but still records the boot IDs.
+            self._registered.set()
+        self._node_scope.cancel()
+        self._node_wanted.set()  # This only wakes `_serve`.
 
-    async def _wait_serving(self, serving: trio.Event) -> bool:
-        """Wait until the node may run tasks, or return False if the parent gives up first."""
+    async def _forward_telemetry(self) -> None:
+        """Keep a long attempt observable. The parent responds with any change of log levels."""
+        while True:
+            await trio.sleep_until(next_second(trio.current_time()))
+            telemetry = self._telemetry.take()
+            if self._is_busy or telemetry.spans:
+                self._parent.send(telemetry)
+            if has_application_metrics():
+                self._node_wanted.set()
 
-        async def watch_parent() -> None:
-            # The parent sends nothing before `ChildReady`, so this means that it has hung up.
-            await trio.lowlevel.wait_readable(self._parent.socket)
-            nursery.cancel_scope.cancel()
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch_parent)
-            await serving.wait()
-            nursery.cancel_scope.cancel()
-        return serving.is_set()
+    async def _run_attempt(self, assignment: Assignment) -> None:
+        self._is_busy = True
+        function = self._functions[assignment.name]
+        attempt = LocalAttempt(self._host, function, assignment, self._parent, is_in_child=True)
+        end = await attempt.run()
+        if not self._is_node_usable and has_application_metrics():
+            # The task has declared the first metric, which only a node can report.
+            self._node_wanted.set()
+            await trio.to_thread.run_sync(self._opening_ended.wait, CONNECT_TIMEOUT)
+        await self._report(end)
+        self._is_busy = False
 
     async def _report(self, end: AttemptEnd) -> None:
         """Tell the parent how an attempt ended, once nothing of it is left in a buffer."""
@@ -417,9 +594,8 @@ class _TaskProcess:
             self._parent.send(ChildFlushing())
             await trio.to_thread.run_sync(sentry.flush)
         memory = platform.resident_memory()
-        self._parent.send(
-            ChildFinished(end.outcome, exception, end.retry_delay, end.is_reported, memory)
-        )
+        finished = ChildFinished(end.outcome, exception, end.retry_delay, end.is_reported, memory)
+        self._parent.send(self._telemetry.take(), finished)
 
 
 def _run_with_front_end(

@@ -24,7 +24,7 @@ from microos._base.telemetry.durations import (
     REJECTED,
 )
 from microos._base.values import InvalidValueError
-from microos._kernel.execution.current_node import lazy_nodes, nodes
+from microos._kernel.execution.current_node import deferred_node, lazy_nodes, nodes
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.web.responses import STATUSES, RawResponse, classify, encode, retry_headers
 from microos.errors import (
@@ -116,6 +116,8 @@ def _phrase(status: int) -> str:
 
 def process_node() -> Any:
     """Return the application's node with the blocking API, or a default node if it has none."""
+    for open_now in deferred_node:
+        open_now()
     if not (nodes or lazy_nodes):
         with _default_lock:
             if not lazy_nodes:

@@ -77,10 +77,11 @@ class _ForwardingHandler(logging.Handler):
     def __init__(self, send: Callable[[bytes], None]) -> None:
         super().__init__()
         self._send = send
+        # A filter runs outside the handler's lock. A task may hold that lock while it waits for the
+        # node to open, because formatting a message runs the application's code.
+        self.addFilter(lambda record: not _is_routine(record))
 
     def emit(self, record: logging.LogRecord) -> None:
-        if _is_routine(record):
-            return
         try:
             self._send(pickle.dumps((_portable_attributes(record), sentry.captures_logs())))
         except Exception:

@@ -71,25 +71,31 @@ class LevelOverrides:
                     with self._clock.timeout_at(self._clock.now() + remaining):
                         state = await anext(states)
                         rules = _rules_of(state.value)
-                    _apply({name: rule.level for name, rule in self._active(rules).items()})
+                    active = self._active(rules)
+                    apply_overrides({name: rule.level.upper() for name, rule in active.items()})
         finally:
             _running.remove(self)
             if not _running:  # Loggers belong to the process, which may have other nodes.
-                _apply({})
+                apply_overrides({})
 
     def _active(self, rules: Rules) -> Rules:
         now = self._clock.wall()
         return {name: rule for name, rule in rules.items() if now < rule.until}
 
 
-def _apply(levels: Mapping[str, str]) -> None:
+def current_overrides() -> dict[str, int]:
+    """Return the levels of the loggers that are overridden in this process."""
+    return {name: logging.getLogger(name).level for name in list(_original_levels)}
+
+
+def apply_overrides(levels: Mapping[str, str | int]) -> None:
     """Apply `levels`, and restore the original level of loggers that are no longer overridden."""
     for name in _original_levels.keys() - levels.keys():
         logging.getLogger(name).setLevel(_original_levels.pop(name))
     for name, level in levels.items():
         logger = logging.getLogger(name)
         _original_levels.setdefault(name, logger.level)
-        logger.setLevel(level.upper())
+        logger.setLevel(level)
 
 
 def _rules_of(value: Any) -> Rules:

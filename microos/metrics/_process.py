@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -134,6 +135,12 @@ def provisional_share(kernel: Kernel) -> ProcessShare:
                 share._reported |= other._reported
     share.take_over(kernel)
     return share
+
+
+def has_application_metrics() -> bool:
+    """Return whether the application may have metrics of its own in this process."""
+    has_source = any(each is not process_metrics.collect for each in process_registry.sources)
+    return has_source or bool(process_registry.by_name) or "prometheus_client" in sys.modules
 
 
 def with_process_labels(family: MetricFamily) -> MetricFamily:

@@ -9,10 +9,11 @@ from typing import Any
 
 import trio
 
+from microos._base.clock import Clock
 from microos._base.exceptions import mark_as_request_error, origin_of
 from microos._base.shedding import LoadShedder
-from microos._base.telemetry.durations import SpanDurations
-from microos._base.telemetry.span_recorder import RecordedSpan
+from microos._base.telemetry.durations import HANDLER_DURATIONS, SpanDurations
+from microos._base.telemetry.span_recorder import DurationSink, RecordedSpan, SpanRecorder
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.types import is_async
 from microos._kernel.calls.driver import CallDriver
@@ -98,7 +99,7 @@ class ServiceHost:
         """Runs batches of durable events through those handlers, if the loop is asyncio's."""
         self._durations = SpanDurations(
             kernel.telemetry.metrics,
-            "microos_handler_duration_seconds",
+            HANDLER_DURATIONS,
             "Handler execution time on this node.",
             "endpoint",
         )
@@ -237,7 +238,9 @@ class ServiceHost:
         if not service._is_reserved:
             handler = self._guarded(calls, endpoint, handler)
         if endpoint.is_subscriber:
-            return self._traced_subscriber(endpoint.name, handler)
+            recorder = self._kernel.telemetry.recorder
+            clock = self._kernel.runtime.clock
+            return traced_subscriber(endpoint.name, handler, recorder, self._durations, clock)
         return self._traced(endpoint.name, handler)
 
     def _guarded(self, calls: CallDriver, endpoint: Endpoint, handler: Handler) -> Handler:
@@ -378,29 +381,29 @@ class ServiceHost:
 
         return run
 
-    def _traced_subscriber(self, name: str, handler: Handler) -> Handler:
-        """Like `_traced`, but also record the failures that a caller would otherwise report."""
-        recorder = self._kernel.telemetry.recorder
-        durations = self._durations
-        clock = self._kernel.runtime.clock
 
-        async def run(call: IncomingCall) -> bytes | HandlerResponse:
-            with recorder.handler(name, call.span, call.metadata, durations) as span:
-                if call.span_fields is not None:
-                    span.fields = call.span_fields
-                try:
-                    return await handler(call)
-                except RejectedError as error:
-                    _record_rejection(span, error)
-                    raise
-                except Exception:
-                    raise  # The span records other errors by itself.
-                except BaseException as cancellation:
-                    if clock.now() >= call.deadline:
-                        _record_timeout(span, name, cancellation)
-                    raise
+def traced_subscriber(
+    name: str, handler: Handler, recorder: SpanRecorder, durations: DurationSink, clock: Clock
+) -> Handler:
+    """Like `ServiceHost._traced`, but also record the failures that a caller would report."""
 
-        return run
+    async def run(call: IncomingCall) -> bytes | HandlerResponse:
+        with recorder.handler(name, call.span, call.metadata, durations) as span:
+            if call.span_fields is not None:
+                span.fields = call.span_fields
+            try:
+                return await handler(call)
+            except RejectedError as error:
+                _record_rejection(span, error)
+                raise
+            except Exception:
+                raise  # The span records other errors by itself.
+            except BaseException as cancellation:
+                if clock.now() >= call.deadline:
+                    _record_timeout(span, name, cancellation)
+                raise
+
+    return run
 
 
 def _check_task_selection(only: Sequence[str], services: Sequence[Service]) -> None:

@@ -981,9 +981,13 @@ def unannounced_service(
     return service
 
 
+def tasks_of(services: Iterable[Service]) -> list[TaskEndpoint]:
+    return [task for service in services for task in service._tasks]
+
+
 def has_process_tasks(services: Iterable[Service], settings: TaskSettings) -> bool:
     """Return whether a node with these services would take tasks that run in child processes."""
-    tasks = [task for service in services if service._is_announced for task in service._tasks]
+    tasks = tasks_of(service for service in services if service._is_announced)
     return any(task.is_selected(settings) and task.uses_process(settings) for task in tasks)
 
 

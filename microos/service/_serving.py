@@ -106,7 +106,7 @@ class HandlerRunner(NamedTuple):
 
     adapter: Adapter
     node: Any
-    """The object that `current_node()` returns inside the handlers."""
+    """The object that `current_node()` returns inside the handlers, if it exists yet."""
     to_failure: Callable[[BaseException], Exception | SystemExit] = _exit_as_failure
     """Converts a handler's `BaseException` into the failure to report, or re-raises it."""
     find_task_context: Callable[[], TaskContext | None] | None = None
@@ -115,7 +115,7 @@ class HandlerRunner(NamedTuple):
     @property
     def is_builtin(self) -> bool:
         """Whether this runs microos's own services, which have no `current_node()`."""
-        return self.node is None
+        return self.node is None and self.find_task_context is None
 
     def decorated(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Apply the `handler_decorators`, unless the function belongs to a built-in service."""

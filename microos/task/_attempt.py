@@ -13,14 +13,17 @@ from typing import NamedTuple, Protocol
 import trio
 
 from microos._base import limits
+from microos._base.clock import Clock
 from microos._base.codec import encode
 from microos._base.exceptions import origin_of, unwrap_group
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event, safe_excerpt
 from microos._base.telemetry.span import TASK_ID
+from microos._base.types import NodeId
 from microos._base.values.secrets import without_marker
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.execution.portal.activity import Activity
+from microos._kernel.execution.portal.portal import Portal
 from microos.errors import MicroosError, RejectedError, RemoteError
 from microos.rpc.failure import error_to_frame
 from microos.task._assignments import Assignment
@@ -101,6 +104,24 @@ class Attempt(Protocol):
         """Interrupt the function, or keep it from starting. Cleaning up takes a lease."""
 
 
+class AttemptHost(NamedTuple):
+    """What an attempt needs from its process, which may be a child that has no node yet."""
+
+    node_id: NodeId
+    clock: Clock
+    observe: Callable[[str, object], None]
+    portal: Portal
+    store: Callable[[], TaskStore]
+    """Called in the function's thread, where it may wait for the node to open."""
+
+    @classmethod
+    def of(cls, store: TaskStore) -> AttemptHost:
+        kernel = store.kernel
+        runtime = kernel.runtime
+        portal = kernel.tasks.portal
+        return cls(kernel.node_id, runtime.clock, runtime.observe, portal, lambda: store)
+
+
 class LocalAttempt:
     """A `RunningAttempt` and an `Attempt` in this process.
 
@@ -113,7 +134,7 @@ class LocalAttempt:
 
     def __init__(
         self,
-        store: TaskStore,
+        host: AttemptHost,
         function: BoundTask,
         assignment: Assignment,
         listener: AttemptListener,
@@ -129,9 +150,8 @@ class LocalAttempt:
         self._steps: AttemptSteps | None = None
         """Created on demand, so that a task without steps doesn't pay for it."""
         self._creating_steps = threading.Lock()
-        self._store = store
-        self._kernel = store.kernel
-        self._clock = store.kernel.runtime.clock
+        self._host = host
+        self._clock = host.clock
         self._function = function
         self._assignment = assignment
         self._listener = listener
@@ -179,7 +199,7 @@ class LocalAttempt:
             error = await self._call_handler(deadline=timeout_at)
         if self._ignored_field:
             log_event(
-                self._kernel.runtime.observe,
+                self._host.observe,
                 "warning",
                 "task.field_ignored",
                 task=self._assignment.name,
@@ -226,7 +246,7 @@ class LocalAttempt:
         return IncomingCall(
             endpoint=assignment.name,
             body=without_marker(assignment.arguments),
-            caller=self._kernel.node_id,
+            caller=self._host.node_id,
             deadline=deadline,
             attempt=assignment.attempt,
             metadata=NO_METADATA,
@@ -297,7 +317,7 @@ class LocalAttempt:
     def steps(self) -> AttemptSteps:
         with self._creating_steps:
             if self._steps is None:
-                self._steps = AttemptSteps(self._store, self._assignment, self)
+                self._steps = AttemptSteps(self._host.store(), self._assignment, self)
             return self._steps
 
     def _note_start(self) -> None:
@@ -324,7 +344,7 @@ class LocalAttempt:
         self._progress = (fraction, message, data)
         if not self._is_progress_posted:
             self._is_progress_posted = True
-            self._kernel.tasks.portal.post(self._pass_on_progress)
+            self._host.portal.post(self._pass_on_progress)
 
     def _pass_on_progress(self) -> None:
         # The flag is cleared first, so that a value that is set from here on is posted again.

@@ -3,6 +3,9 @@
     parent ── ChildSetup, then one ChildAssignment at a time ──▶ child
            ◀── ChildReady, then ChildLog, ChildProgress, ChildReturned, ChildFlushing, ChildFinished
 
+Whenever a child opens its node, it sends `ChildOpened` and waits for `ChildRegistered`. Until then,
+it sends `ChildTelemetry` and receives `ChildLogLevels`.
+
 A fork server gets only the `ChildApplication`, and responds with `ForkServerLoaded`.
 
 Each message is a pickle, preceded by its length. Both ends run the same code as the same user.
@@ -16,8 +19,9 @@ from pathlib import Path
 from struct import Struct
 from typing import Literal, NamedTuple
 
+from microos._base.telemetry.span_recorder import PortableSpan
 from microos._base.test_runs import RunOrigin, current_test_run
-from microos._base.types import BootId
+from microos._base.types import Address, BootId, NodeId
 from microos.settings import Settings, TraceSettings
 from microos.task._assignments import Assignment
 from microos.task._commands import AttemptOutcome
@@ -93,6 +97,8 @@ class ChildSetup:
     agent_dir: Path | None
     """The directory in which to look for the agent, if the parent is a client of one."""
     log_levels: dict[str, int]
+    parent_id: NodeId
+    parent_name: str
 
 
 class ChildAssignment(NamedTuple):
@@ -107,9 +113,30 @@ class ForkServerLoaded(NamedTuple):
 
 
 class ChildReady(NamedTuple):
+    """The child can take its first assignment."""
+
+
+class ChildOpened(NamedTuple):
     node_id: str
     boots: tuple[BootId, ...]
     """The boot IDs of the child's nodes, which identify their sessions."""
+
+
+class ChildRegistered(NamedTuple):
+    """The parent has recorded the boot IDs, so that tasks may take locks."""
+
+    seeds: list[Address]
+    """The current seeds. Those in `ChildSetup` may all have been replaced since."""
+
+
+class ChildTelemetry(NamedTuple):
+    spans: list[PortableSpan]
+    durations: list[tuple[str, str, str, float]]
+    """The arguments of `SpanDurations.add_labeled` for each attempt."""
+
+
+class ChildLogLevels(NamedTuple):
+    overrides: dict[str, int]
 
 
 class ChildFailed(NamedTuple):

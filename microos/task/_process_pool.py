@@ -26,17 +26,18 @@ from contextvars import Context
 from functools import partial
 from hashlib import sha256
 from math import inf
-from typing import TYPE_CHECKING
 
 import trio
 
 from microos._base import platform
 from microos._base.forks import close_in_children
+from microos._base.telemetry.durations import HANDLER_DURATIONS
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import BootId, NodeId, PortRange
+from microos._base.types import Address, BootId, NodeId, PortRange
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError
 from microos.log._forwarding import emit_forwarded, log_levels, unpack_exception
+from microos.log._levels import current_overrides
 from microos.settings import Settings
 from microos.settings._settings import port_ranges
 from microos.task._assignments import Assignment
@@ -48,10 +49,14 @@ from microos.task._child_messages import (
     ChildFinished,
     ChildFlushing,
     ChildLog,
+    ChildLogLevels,
+    ChildOpened,
     ChildProgress,
     ChildReady,
+    ChildRegistered,
     ChildReturned,
     ChildSetup,
+    ChildTelemetry,
     frame,
     take_frame,
 )
@@ -59,9 +64,6 @@ from microos.task._commands import AttemptOutcome
 from microos.task._function import BoundTask, task_modules
 from microos.task._launcher import START_RETRY_DELAY, START_TIMEOUT, ChildLauncher
 from microos.task._loaded_code import CodeChanged
-
-if TYPE_CHECKING:
-    from microos._kernel.workers.registry import WorkerRegistry  # Clients never load it.
 
 CLEANUP_TIMEOUT = 2.0
 """Seconds for an interrupted task to run its `finally` blocks before it is killed."""
@@ -112,7 +114,7 @@ class ProcessPool:
         """Return an idle child, or else one that is starting."""
         if self._idle:
             return self._idle.pop()  # Reusing the latest one lets the others time out.
-        child = _Child(self.kernel.runtime.workers)
+        child = _Child(self.kernel)
         self._children[child] = None
         # The child outlives the attempt that it is started for, and must not inherit its trace.
         Context().run(self.kernel.tasks.spawn, partial(self._supervise, child))
@@ -168,7 +170,7 @@ class ProcessPool:
             child.wake()
         if child.failure is not None and child.failure.error.startswith(CodeChanged.__name__):
             self.has_lost_code = True
-        has_died_in_cluster = child.is_ready and child.status != 0
+        has_died_in_cluster = bool(child.node_id) and child.status != 0
         if has_died_in_cluster:
             # It couldn't say goodbye, and the others would take it for a node that has failed.
             self.kernel.members.forget(NodeId(child.node_id))
@@ -199,17 +201,14 @@ class ProcessPool:
             credential_dir=None if user is None else user.data_dir,
             agent_dir=workers.directory if workers and has_agent else None,
             log_levels=log_levels(),
+            parent_id=kernel.node_id,
+            parent_name=kernel.name,
         )
 
     def _client_settings(self) -> Settings:
         """Return this node's settings for a client that needs none of its ports."""
         kernel = self.kernel
-        # The seeds are nodes that store the Raft log, beginning with this one if it does.
-        with_log = kernel.members.with_log()
-        addresses = [str(each.address) for each in kernel.members.all() if each.node_id in with_log]
-        if kernel.log.member_group is not None:
-            addresses.insert(0, str(kernel.local.address))
-        seeds = tuple(dict.fromkeys(addresses))[:SEEDS_MAX]
+        seeds = tuple(map(str, _seeds_for_child(kernel)))
         # The child keeps the hosts, but not the ports, which this node may be using.
         bind, advertise = port_ranges(kernel.settings)
         return kernel.settings.replace(
@@ -223,15 +222,25 @@ class ProcessPool:
         )
 
 
+def _seeds_for_child(kernel: Kernel) -> list[Address]:
+    """Return some nodes that store the Raft log, beginning with this one if it does."""
+    with_log = kernel.members.with_log()
+    addresses = [each.address for each in kernel.members.all() if each.node_id in with_log]
+    if kernel.log.member_group is not None:
+        addresses.insert(0, kernel.local.address)
+    return list(dict.fromkeys(addresses))[:SEEDS_MAX]
+
+
 class _Child:
     """One child process, and what it has said so far."""
 
-    def __init__(self, workers: WorkerRegistry | None) -> None:
-        self._workers = workers
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._workers = kernel.runtime.workers
         self.is_ready = False
         """Whether the child has finished starting. This stays true after it has exited."""
         self.node_id = ""
-        """The ID of the child's node, which is known once it is ready."""
+        """The ID of the child's node, or empty until it has opened one."""
         self.boots: tuple[BootId, ...] = ()
         """The boot IDs of the child's nodes, whose sessions are closed once it has exited."""
         self.attempts = 0
@@ -249,6 +258,9 @@ class _Child:
         self._changed = trio.lowlevel.ParkingLot()
         """Where an attempt waits for the child to become ready, to finish or to exit."""
         self._stream: trio.SocketStream | None = None
+        self._sending = trio.Lock()
+        self._overrides: dict[str, int] = {}
+        """The overrides of log levels that the child has been told about."""
         self._lifeline: socket.socket | None = None
         """The socket that leads to the child's keeper."""
         self._launch_scope = trio.CancelScope()
@@ -279,7 +291,14 @@ class _Child:
         self.has_returned = False
         self.is_flushing = False
         self.finished = None
+        await self._update_log_levels()
         await self._send(ChildAssignment(assignment, frozenset(task_modules)))
+
+    async def _update_log_levels(self) -> None:
+        """Pass on the cluster's overrides to a child that has no node to watch them with."""
+        if not self.node_id and (overrides := current_overrides()) != self._overrides:
+            self._overrides = overrides
+            await self._send(ChildLogLevels(overrides))
 
     def retire(self, timeout: float = EXIT_TIMEOUT) -> None:
         """Have the child exit by itself, and kill it if it takes too long."""
@@ -304,7 +323,8 @@ class _Child:
     def describe_exit(self) -> str:
         status = self.status or 0
         if status >= 0:
-            return f"its process exited with status {status}"
+            cause = f" after {self.failure.error}" if self.failure else ""
+            return f"its process exited with status {status}{cause}"
         hint = ", which may mean that memory ran out" if status == -signal.SIGKILL else ""
         return f"its process was killed by signal {-status} ({signal.strsignal(-status)}){hint}"
 
@@ -356,9 +376,16 @@ class _Child:
 
     async def _send(self, message: object) -> None:
         assert self._stream is not None
-        # If the child is gone, `_reap` finds out why.
-        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+        try:
+            self._sending.acquire_nowait()  # This saves each task a turn of the event loop.
+        except trio.WouldBlock:
+            await self._sending.acquire()
+        try:
             await self._stream.send_all(frame(message))
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            pass  # If the child is gone, `_reap` finds out why.
+        finally:
+            self._sending.release()
 
     async def _receive_all(self, stream: trio.SocketStream) -> None:
         buffer = bytearray()
@@ -372,14 +399,22 @@ class _Child:
     async def _handle(self, message: object) -> None:
         """Record a message from the child, and wake the attempt if it is waiting for that."""
         match message:
-            case ChildReady(node_id, boots):
+            case ChildOpened(node_id, boots):
+                self.node_id = node_id
                 self.boots = boots
                 if self._workers is not None:
                     with suppress(OSError):  # The child's locks would still expire.
                         await self._workers.add_boots(boots)
-                # Only now may a task start. Any earlier, it could take locks that this worker's
-                # registration doesn't list.
-                self.node_id = node_id
+                # Only now may a task use the node. Any earlier, it could take locks that this
+                # worker's registration doesn't list.
+                await self._send(ChildRegistered(_seeds_for_child(self._kernel)))
+            case ChildTelemetry(spans, durations):
+                telemetry = self._kernel.telemetry
+                telemetry.recorder.adopt(spans)
+                for duration in durations:
+                    telemetry.metrics.by_name[HANDLER_DURATIONS].add_labeled(*duration)
+                await self._update_log_levels()
+            case ChildReady():
                 self.is_ready = True
                 self.wake()
             case ChildFailed():

@@ -33,6 +33,7 @@ from microos.task._assignments import Assignment, AssignmentFeed, PollAssignment
 from microos.task._attempt import (
     Attempt,
     AttemptEnd,
+    AttemptHost,
     AttemptListener,
     LocalAttempt,
     report_failure,
@@ -331,7 +332,7 @@ class TaskWorker:
             attempt = self._children.attempt(function, assignment, listener)
             slot = self._slots.request(assignment)
         else:
-            attempt = LocalAttempt(self._store, function, assignment, listener)
+            attempt = LocalAttempt(AttemptHost.of(self._store), function, assignment, listener)
         if not function.endpoint.options.at_most_once:
             self._repeatable[attempt] = None
         self._track(registration, assignment, attempt, jobs, slot)

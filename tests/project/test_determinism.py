@@ -30,7 +30,10 @@ EXEMPT = {
     "_kernel/workers/siblings.py": ("*", "real processes and file locks"),
     "_kernel/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
     "settings/_settings.py": ("load", "reads files and the environment, once, before a node opens"),
-    "_kernel/execution/current_node.py": ("nodes lazy_substitutes", "for `current_node()` alone"),
+    "_kernel/execution/current_node.py": (
+        "nodes lazy_substitutes deferred_node",
+        "for `current_node()` alone",
+    ),
     "kv/_caching/cached.py": (
         "_namespace_of",
         "a random key suffix for closures that must not share results",

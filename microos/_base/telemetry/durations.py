@@ -34,6 +34,8 @@ from microos._base.telemetry.metric_registry import MetricFamily, Registry
 from microos._base.telemetry.span import CANCELLED
 from microos.errors import OverloadedError, RejectedError, RemoteProtocolError
 
+HANDLER_DURATIONS = "microos_handler_duration_seconds"
+
 OK = "ok"
 REJECTED = "rejected"
 FAILED = "failed"
@@ -100,6 +102,16 @@ def outcome_of(error: BaseException) -> str:
     if not isinstance(error, Exception):
         return CANCELLED
     return REJECTED if is_callers_fault(error) else FAILED
+
+
+def outcome_labels(error: BaseException | None) -> tuple[str, str]:
+    """Return the labels `outcome` and `error` of an operation that has ended."""
+    if error is None:
+        return OK, ""
+    outcome = outcome_of(error)
+    if outcome == CANCELLED:
+        return outcome, ""
+    return outcome, type(unwrap_group(error)).__name__
 
 
 def outcome_of_status(status: int) -> str:
@@ -205,11 +217,12 @@ class SpanDurations(Histogram):
         """Count a request to an endpoint or route that this process has shed."""
         self._append(_ErrorKey(name, SHED, ""), 0.0)
 
+    def add_labeled(self, name: str, outcome: str, error: str, duration: float) -> None:
+        """Record the duration of another process's operation, given its `outcome_labels`."""
+        self._append(_ErrorKey(name, outcome, error), duration)
+
     def _error_labels(self, error: BaseException) -> tuple[str, str]:
-        outcome = outcome_of(error)
-        if outcome == CANCELLED:
-            return outcome, ""
-        return outcome, type(unwrap_group(error)).__name__
+        return outcome_labels(error)
 
     def _append(self, key: _BufferKey, duration: float) -> None:
         try:

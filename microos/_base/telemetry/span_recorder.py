@@ -681,6 +681,24 @@ class SpanRecorder:
         """All buffered spans, oldest first."""
         return [span for _, spans in self._all_blocks() for span in spans]
 
+    def hand_over(self) -> list[PortableSpan]:
+        """Remove the buffered spans, and return them for `adopt` in another process."""
+        self.complete_block()
+        spans: list[PortableSpan] = []
+        while self._blocks:
+            spans += map(_portable, self._blocks.popleft()[1])
+        return spans
+
+    def adopt(self, spans: list[PortableSpan]) -> None:
+        """Record spans from another process on this machine, which has the same monotonic clock."""
+        for trace, values in spans:
+            span = RecordedSpan(LocalTrace(self, *trace), *values)
+            timing = span.started, span.duration
+            # Ending the span decides whether its trace is retained, but also measures it again.
+            span.started = self.now() - span.duration
+            span.end()
+            span.started, span.duration = timing
+
     def _all_blocks(self) -> list[Block]:
         return [*self._blocks, _block(self.open_block)]
 
@@ -828,6 +846,25 @@ Block = tuple[set[bytes], list[RecordedSpan]]
 
 def _block(spans: list[RecordedSpan]) -> Block:
     return {span.trace.id for span in spans}, spans
+
+
+PortableSpan = tuple[tuple[Any, ...], tuple[Any, ...]]
+"""The fields of a `LocalTrace` and of a `RecordedSpan`, each without the first."""
+
+
+def _portable(span: RecordedSpan) -> PortableSpan:
+    """Return a span without anything that another process might fail to unpickle."""
+    trace = msgspec.structs.replace(span.trace, propagated={})
+    fields = {name: to_field_value(value) for name, value in span.fields.items()}
+    span = msgspec.structs.replace(
+        span,
+        name=safe_str(span.name),
+        fields=fields,
+        durations=None,
+        _context_token=None,
+        _external_token=None,
+    )
+    return msgspec.structs.astuple(trace)[1:], msgspec.structs.astuple(span)[1:]
 
 
 class ExternalTracer(Protocol):

@@ -34,6 +34,14 @@ lazy_substitutes: dict[str, Callable[[], Any]] = {}
 Opening the application's own node there would turn the child into another worker.
 """
 
+deferred_node: list[Callable[[], Any]] = []
+"""In a task's child process that has started without its node, the function that opens it.
+
+It returns the node if the caller belongs to a task, in place of `hosting_node`, and otherwise None.
+"""
+
+os.register_at_fork(after_in_child=deferred_node.clear)
+
 
 def current_node() -> Any:
     """Return the node that is running the current handler, or else the process's only open node.
@@ -44,6 +52,8 @@ def current_node() -> Any:
         RuntimeError: If called outside a handler while no node, or more than one, is open.
     """
     node = hosting_node.get()
+    if node is None and deferred_node:
+        node = deferred_node[0]()
     if node is not None:
         return node
     if not nodes:

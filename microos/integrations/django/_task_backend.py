@@ -31,7 +31,9 @@ from django.utils import timezone
 
 from microos._base.exceptions import mark_as_request_error
 from microos._base.extras import missing_extra
+from microos._base.telemetry.identity import identity
 from microos._endpoints.remote import DECLARATION, remote
+from microos._kernel.execution.current_node import deferred_node
 from microos._node.node import current_node
 from microos.errors import ConflictError, RejectedError, SettingsError
 from microos.integrations._frameworks import logger, process_node
@@ -381,12 +383,14 @@ class _Attempt:
         now = timezone.now()
         # Django counts the attempts by their workers. Asking who made the earlier ones could fail.
         earlier_workers = [""] * (current_task().attempt - 1)
+        # A child process shouldn't open its node only to learn a name.
+        worker = identity["service.node.name"] if deferred_node else current_node().name
         _set(
             self._result,
             status=base.TaskResultStatus.RUNNING,
             started_at=now,
             last_attempted_at=now,
-            worker_ids=[*earlier_workers, current_node().name],
+            worker_ids=[*earlier_workers, worker],
         )
         signals.task_started.send(MicroosTaskBackend, task_result=self._result)
         return self

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from microos.task import _process_pool
-from microos.task._child_messages import ChildReady, ChildSetup
+from microos.task._child_messages import ChildOpened, ChildSetup
 from microos.task._process_pool import ProcessPool
 
 PATIENCE = 20.0
@@ -51,14 +51,16 @@ async def test_the_locks_of_a_child_are_registered_and_are_freed_when_it_dies(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     kernel = Mock(log=AsyncMock())
+    kernel.members.all.return_value = []
     workers = kernel.runtime.workers = AsyncMock()
     pool = ProcessPool(kernel, Mock())
     child = pool.acquire()
 
     async def start_and_die(launcher: object, setup: ChildSetup) -> None:
-        await child._handle(ChildReady("child", BOOTS))
+        await child._handle(ChildOpened("child", BOOTS))
 
     monkeypatch.setattr(pool, "child_setup", lambda: None)
+    monkeypatch.setattr(child, "_send", AsyncMock())
     monkeypatch.setattr(child, "run", start_and_die)
 
     await pool._supervise(child)
