@@ -223,7 +223,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
             "gossip.probe_timeout_max: expected at most 1 s with this preset",
         ),
         ({"sync": {"wait": float("nan")}}, "sync.wait (argument): expected a number >= 0"),
-        ({"gossip": {"probe_timeout_max": 0.5}}, "gossip.probe_timeout_max: expected below"),
+        ({"gossip": {"probe_timeout_max": 1.0}}, "gossip.probe_timeout_max: expected below"),
         (
             {"gossip": {"probe_timeout_max": 0.005}},
             "gossip.probe_timeout_max: expected at least 0.1 s",
