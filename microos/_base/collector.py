@@ -45,8 +45,18 @@ def collector_paused() -> Iterator[None]:
         gc.enable()
 
 
-def freeze_if_harmless() -> None:
-    """Skip the collections at exit, unless they may have something to finalize."""
+def skip_last_collections() -> None:
+    """Skip the collections at exit, unless they may have something to finalize.
+
+    This is an exit handler. Those that the host registered earlier run after it, and may still
+    open a file. So the decision waits for the collection that follows the last handler.
+    """
+    gc.callbacks.append(_freeze_if_harmless)
+
+
+def _freeze_if_harmless(phase: str, info: dict[str, int]) -> None:
+    if phase != "start" or not sys.is_finalizing():
+        return
     with suppress(Exception):  # The host's objects may raise anything when they are examined.
         if any(_hides_finalizers(*each) for each in sys.modules.copy().items()):
             return

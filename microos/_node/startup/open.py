@@ -33,7 +33,7 @@ import trio
 
 from microos._base.app_name import web_application_name
 from microos._base.app_server import AppServer, current_server, current_web_server
-from microos._base.collector import freeze_if_harmless
+from microos._base.collector import skip_last_collections
 from microos._base.telemetry import sentry
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.execution.portal.front_ends import (
@@ -300,4 +300,4 @@ def _choose_settings(
     return without_application(chosen, keep=arguments), was_networked
 
 
-atexit.register(freeze_if_harmless)
+atexit.register(skip_last_collections)

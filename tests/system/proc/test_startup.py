@@ -83,8 +83,16 @@ def test_importing_leaves_the_garbage_collector_as_the_host_has_set_it(prelude: 
 
 
 HOST = """
-import atexit, gc
-atexit.register(lambda: print("frozen" if gc.get_freeze_count() > 1000 else "collected"))
+import atexit, gc, sys
+
+def report_last_collection(phase, info):
+    if phase == "stop" and sys.is_finalizing():
+        print("frozen" if gc.get_freeze_count() > 1000 else "collected", flush=True)
+        gc.callbacks.clear()
+
+gc.callbacks.append(report_last_collection)
+last_words = lambda: None
+atexit.register(lambda: last_words())
 import microos.blocking
 
 class Report:
@@ -109,6 +117,7 @@ with microos.blocking.open(settings=microos.Settings.local()) as node:
         ("report = Report()", ["collected", "finalized"]),
         ("started = lines(); next(started)", ["collected", "finalized"]),
         ("file = open('report.txt', 'w')", ["collected"]),
+        ("def last_words(): global report; report = Report()", ["collected", "finalized"]),
         ("import sqlite3", ["collected"]),
         ("import msgpack", ["collected"]),
     ],
