@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from microos._kernel.execution.portal.front_ends import FrontEnds
@@ -278,6 +279,8 @@ def build_features(
     )
     monitor = Monitor(kernel, discovery, inventory, health_reports, sources)
     _register_recorders(kernel, discovery, inventory, event_parts)
+    if not kernel.settings.client:
+        _load_emergency_code()
 
     return Features(
         auth=auth,
@@ -392,6 +395,16 @@ def _build_events(
     if not kernel.settings.client:
         kernel.tasks.on_start(DelayedEventPublisher(task_store, parts.writer).run)
     return parts, events
+
+
+def _load_emergency_code() -> None:
+    """Import what an operator needs from a member that is in trouble.
+
+    By then, an import may fail: the process has run out of file descriptors, or its installation
+    has been replaced.
+    """
+    for name in ("monitor._evaluator", "metrics._gather", "_node.backup"):
+        import_module(f"microos.{name}")
 
 
 def _register_recorders(

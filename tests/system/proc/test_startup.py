@@ -73,6 +73,24 @@ def test_first_use_of_a_feature_imports_nothing_in_the_thread_of_the_node(client
     assert client["in_node_thread"] == []
 
 
+MEMBER_WITHOUT_FILES = """
+import resource, microos.blocking
+
+with microos.blocking.open(settings=microos.Settings.local()) as node:
+    node.wait_ready()
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    node.monitor.findings()
+    node.metrics.collect()
+    node.backup()
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+"""
+
+
+def test_a_member_that_cannot_open_files_can_still_be_examined_and_backed_up() -> None:
+    subprocess.run([sys.executable, "-c", MEMBER_WITHOUT_FILES], timeout=TIMEOUT, check=True)
+
+
 @pytest.mark.parametrize("prelude", ["", "gc.disable()", "gc.freeze()"])
 def test_importing_leaves_the_garbage_collector_as_the_host_has_set_it(prelude: str) -> None:
     state = "(gc.isenabled(), gc.get_freeze_count() > 1000)"
