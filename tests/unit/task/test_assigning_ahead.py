@@ -216,3 +216,14 @@ def test_a_function_at_its_own_limit_does_not_keep_others_from_being_assigned_ah
     finish_quickly(driver)
 
     assert driver.running() == ["running", "1", "2", "3"]
+
+
+def test_a_retry_is_not_assigned_ahead() -> None:
+    driver = busy_worker(attempts=3)
+    failed = driver.running()[0]
+    driver.finish(failed, "failed")
+
+    while failed not in driver.running():
+        finish_quickly(driver)
+
+    assert driver.running()[0] == failed
