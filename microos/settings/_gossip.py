@@ -24,7 +24,7 @@ class GossipSettings(Section, frozen=True, kw_only=True):
 
     probe_interval: Seconds = 1.0
     """Seconds between probes (T in SWIM). Lower values detect failures sooner but generate more
-    traffic. The clients of a cluster's only member probe it at most once per second.
+    traffic. The clients of a cluster's only member probe it at most every two seconds.
     """
 
     probe_timeout_min: PresetOnly[Seconds] = 0.02

@@ -316,7 +316,8 @@ class Sync(Handle):
     def owner(self, name: str, *, namespace: str = "default") -> LockOwner | None:
         """Return the owner of a lock, or None if the lock is free. This does no I/O.
 
-        If the lock has several owners, return the one that acquired it first.
+        If the lock has several owners, return the one that acquired it first. On a client, what
+        other nodes have done with the lock can take about a second to show.
 
         Args:
             name: The name of the lock.
