@@ -110,7 +110,9 @@ class Placement:
         """Return whether the caller must assign a task to this worker, although it is busy."""
         candidates = self._eligible()
         function = candidates.get(session)
-        if function is None or not self._workers.has_room_ahead(session, function, task.priority):
+        if function is None:
+            return False
+        if not self._workers.has_room_ahead(session, function, task.priority, self._now):
             return False
         # Leave it to `place` wherever the choice of the worker matters.
         is_split = any(

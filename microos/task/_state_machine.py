@@ -87,7 +87,7 @@ from microos.task._table import (
     keys_until,
     priority_of,
 )
-from microos.task._worker_table import AssignedAttempt, WorkerTable, WorkerTableState
+from microos.task._worker_table import AHEAD_WINDOW, AssignedAttempt, WorkerTable, WorkerTableState
 
 NUMBER = 13
 
@@ -608,15 +608,20 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def _assign_urgent_ahead(self) -> None:
         """Send a new task to where less urgent ones are waiting, or they would start before it."""
+        workers = self.workers.state.workers
         for name in sorted(self.tasks.changed_queues):
-            for session in sorted(self.workers.offers.get(name, ())):
+            # The worker that was given a task last is the least likely to be stuck.
+            sessions = self.workers.offers.get(name, ())
+            for session in sorted(sessions, key=lambda each: (-workers[each].last_fence, each)):
                 while not self._has_worked_enough and self._is_next_urgent(name, session):
                     if not self._assign_next_ahead(name, session):
                         break
 
     def _is_next_urgent(self, name: str, session: int) -> bool:
         entry = self._head_of_queue(name)
-        return entry is not None and self.workers.outranks(session, name, priority_of(entry))
+        if entry is None:
+            return False
+        return self.workers.outranks(session, name, priority_of(entry), self.uptime)
 
     def _head_of_queue(self, name: str) -> bytes | None:
         lanes = self.tasks.queues.get(name)
@@ -659,7 +664,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         task = self.tasks[key]
         if not self._placement(name).place_ahead(task, session):
             return False
-        self._assign(key, task, session)
+        self._assign(key, task, session, is_ahead=True)
         return True
 
     def _assignable(self) -> set[str]:
@@ -697,7 +702,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _placement(self, name: str) -> Placement:
         return Placement(self.workers, name, self.uptime)
 
-    def _assign(self, key: str, task: TaskRecord, session: int) -> None:
+    def _assign(self, key: str, task: TaskRecord, session: int, *, is_ahead: bool = False) -> None:
         task.state = "running"
         task.fence = self._next_serial()
         task.attempts += 1
@@ -709,6 +714,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.tasks.put(key, task)
         function = self.workers.offers[task.name][session]
         attempt = AssignedAttempt(key, function, task.is_isolated, priority=task.priority)
+        if is_ahead:
+            attempt.may_wait_until = self.uptime + AHEAD_WINDOW
         self.workers.assign(session, task.fence, attempt, self.uptime)
         self._notified[session] = None
 

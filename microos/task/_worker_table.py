@@ -21,6 +21,9 @@ BURST_DURATION = 0.1
 ATTEMPTS_PER_PROCESS = 8
 """The most attempts that a worker holds for each child, including those assigned ahead."""
 
+AHEAD_WINDOW = 0.5
+"""Seconds within which a responsive worker starts or hands back a task that was assigned ahead."""
+
 RESTART_WAIT = 60.0
 """Seconds for which a worker's code is expected back after the worker has left."""
 
@@ -38,6 +41,8 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     compensations: tuple[str, ...] = ()
     """The keys of the compensations that are waiting for this cancelled attempt to end."""
     priority: int = 0
+    may_wait_until: float = 0.0
+    """On the uptime, if it was assigned ahead."""
 
 
 class TrackRecord(msgspec.Struct, array_like=True, gc=False):
@@ -328,23 +333,30 @@ class WorkerTable:
             return False
         return self._running_on[session, function.name] + resting < function.concurrency
 
-    def has_room_ahead(self, session: int, function: FunctionSpec, priority: int) -> bool:
+    def has_room_ahead(
+        self, session: int, function: FunctionSpec, priority: int, now: float
+    ) -> bool:
         """Return whether a task may wait on a worker whose child processes are all busy."""
         newest = self._newest_declaration(function.name)
         if not (function.may_be_assigned_ahead and newest.may_be_assigned_ahead):
             return False
         processes = self.process_capacity(self.state.workers[session].registration)
         limit = ATTEMPTS_PER_PROCESS * processes
-        if self._processes_on[session] >= limit and self.outranks(session, function.name, priority):
+        is_full = self._processes_on[session] >= limit
+        if is_full and self.outranks(session, function.name, priority, now):
             limit *= 2  # That is one urgent task for each one that it has to overtake.
         return self._processes_on[session] < limit and self.is_below_concurrency(session, function)
 
-    def outranks(self, session: int, name: str, priority: int) -> bool:
-        """Return whether a less urgent task of this function may be waiting on a worker."""
+    def outranks(self, session: int, name: str, priority: int, now: float) -> bool:
+        """Return whether a less urgent task of this function may be waiting on a worker.
+
+        Only recent assignments count. A frozen worker keeps its tasks until its session ends, and
+        would attract the urgent ones for all that time.
+        """
         worker = self.state.workers[session]
         if self._processes_on[session] <= self.process_capacity(worker.registration):
             return False
-        attempts = worker.attempts.values()
+        attempts = (each for each in worker.attempts.values() if now < each.may_wait_until)
         return any(each.priority < priority and each.function.name == name for each in attempts)
 
     def is_below_concurrency(self, session: int, function: FunctionSpec) -> bool:

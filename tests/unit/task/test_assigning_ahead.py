@@ -227,3 +227,38 @@ def test_a_retry_is_not_assigned_ahead() -> None:
         finish_quickly(driver)
 
     assert driver.running()[0] == failed
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(("delay", "count"), [(0.1, 1), (0.7, 30)])
+def test_urgent_tasks_avoid_a_worker_that_has_frozen(delay: float, count: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await backlog(cluster, ["quick"] * 300, clients=2)
+        Machine(cluster, 1)
+        await cluster.sleep(0.2)
+        healthy = Machine(cluster, 2)
+        await cluster.sleep(0.3)
+        cluster.pause(1, 5.0)
+        await cluster.sleep(delay)
+
+        ids = [f"urgent-{number}" for number in range(count)]
+        for id in ids:
+            await cluster[0].tasks.enqueue(send, id=id, priority=1)
+        await cluster.sleep(1.0)
+
+        assert set(ids) <= set(healthy.started)
+
+    run_cluster(scenario, 3, first=1, seeds=1)
+
+
+def test_an_urgent_task_is_not_assigned_ahead_because_a_worker_has_shrunk() -> None:
+    driver = Driver()
+    function = FunctionSpec(NAME, 64, uses_process=True, max_interruptions=5)
+    driver.register(1, function, host="shared", cpus=2)
+    for id in "123":
+        driver.enqueue(id)
+    driver.register(2, function, host="shared", cpus=2)
+
+    driver.enqueue("urgent", priority=1)
+
+    assert (driver.running(1), driver.running(2)) == (["1", "2"], ["3"])
