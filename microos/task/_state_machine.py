@@ -621,7 +621,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         entry = self._head_of_queue(name)
         if entry is None:
             return False
-        return self.workers.outranks(session, name, priority_of(entry), self.uptime)
+        return self.workers.holds_less_urgent(session, name, priority_of(entry), self.uptime)
 
     def _head_of_queue(self, name: str) -> bytes | None:
         lanes = self.tasks.queues.get(name)

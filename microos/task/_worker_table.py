@@ -343,11 +343,11 @@ class WorkerTable:
         processes = self.process_capacity(self.state.workers[session].registration)
         limit = ATTEMPTS_PER_PROCESS * processes
         is_full = self._processes_on[session] >= limit
-        if is_full and self.outranks(session, function.name, priority, now):
+        if is_full and self.holds_less_urgent(session, function.name, priority, now):
             limit *= 2  # That is one urgent task for each one that it has to overtake.
         return self._processes_on[session] < limit and self.is_below_concurrency(session, function)
 
-    def outranks(self, session: int, name: str, priority: int, now: float) -> bool:
+    def holds_less_urgent(self, session: int, name: str, priority: int, now: float) -> bool:
         """Return whether a less urgent task of this function may be waiting on a worker.
 
         Only recent assignments count. A frozen worker keeps its tasks until its session ends, and

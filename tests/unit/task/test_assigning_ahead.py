@@ -113,6 +113,21 @@ def test_tasks_behind_a_slow_one_move_to_another_worker_at_no_cost() -> None:
 
 
 @pytest.mark.sim
+def test_a_stopping_worker_starts_none_of_its_waiting_tasks() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await backlog(cluster, ["quick"] * 15 + ["brief"] + ["quick"] * 15)
+        machine = Machine(cluster, 1)
+        await cluster.wait_until(lambda: "brief-15" in machine.started, 5.0)
+        assert "quick-16" in machine.assigned
+
+        await cluster.stop(1)
+
+        assert machine.started[-1] == "brief-15"
+
+    run_cluster(scenario, 2, first=1, seeds=1)
+
+
+@pytest.mark.sim
 def test_waiting_tasks_keep_their_order_and_yield_to_priorities_and_cancellation() -> None:
     async def scenario(cluster: Cluster) -> None:
         handles = await backlog(cluster, ["quick"] * 15 + ["brief"] + ["quick"] * 30)
