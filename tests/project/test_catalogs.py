@@ -17,7 +17,7 @@ from microos.settings import Settings
 ROOT = Path(__file__).parents[2]
 
 DECLARATION = re.compile(
-    r"\b(?:MetricFamily|SeriesSet|Counter|Gauge|Histogram|SpanDurations|kind)\("
+    r"\b(?:MetricFamily|SeriesSet|Counter|Gauge|Histogram|SpanDurations|CallDurations|kind)\("
     r'\s*(?:[\w.]+,\s*)?f?"(microos_[\w{}]+)"'
 )
 
