@@ -45,6 +45,14 @@ class Instance(msgspec.Struct, frozen=True):
     """The worst status among the instance's health checks, or `critical` if it is unreachable."""
     zone: str = ""
     """The `ring.zone` setting of the instance's node, or a registered instance's `zone` label."""
+    cluster: str = ""
+    """The name of the peering that imports the instance, or an empty string for our own cluster.
+
+    An imported instance stands for all of that cluster's instances. Its `address` is that of the
+    member that forwards the calls, and its `node` is an ID of its own.
+    """
+    latency: float = 0.0
+    """The round-trip time in seconds from that member to the other cluster."""
 
     @property
     def url(self) -> str:
