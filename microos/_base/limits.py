@@ -490,6 +490,21 @@ CRON_MISSED_MAX = 1000
 """The number of missed ticks that are counted after one outage."""
 
 
+# Peering.
+PEERINGS_MAX = 16
+PEERING_URLS_MAX = 8
+PEERING_AUDIT_RECORDS = 100
+
+IMPORTED_SERVICES_MAX = 128
+"""The services of all peerings together. They count toward a member's `SERVICES_PER_NODE`."""
+
+PEERING_CALLS_MAX = 256
+"""The calls that one member has in flight to another cluster. Each takes a connection."""
+
+PEERING_REQUESTS_MAX = 1024
+"""The requests that one node serves at a time for another cluster."""
+
+
 # Authentication and authorization.
 ACCOUNTS_MAX = 10_000
 

@@ -4,10 +4,10 @@
     restore   file ─▶ the next epoch of a running cluster
 
 A backup contains the config with its history and audit trail, accounts, policy rules, durable
-buckets, tasks and registrations, and optionally the durable events and consumer offsets. Sessions,
-locks and the ring belong to running processes, so they aren't backed up and are unaffected by a
-restore. A restore starts an epoch higher than the one recorded in the backup, so that new fencing
-tokens are greater than any issued by the original cluster.
+buckets, tasks, registrations and peerings, and optionally the durable events and consumer offsets.
+Sessions, locks and the ring belong to running processes, so they aren't backed up and are
+unaffected by a restore. A restore starts an epoch higher than the one recorded in the backup, so
+that new fencing tokens are greater than any issued by the original cluster.
 
 The file uses the checksummed snapshot format (`_kernel/storage/snapshot.py`). Its first chunk is a
 `BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
@@ -31,6 +31,7 @@ from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos._kernel.storage.files import FORMAT, require_readable_format, without_advice
 from microos._kernel.storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
+from microos._peering import state_machine as peerings
 from microos.auth import _state_machine as accounts
 from microos.auth._rejections import RejectionAuditor
 from microos.config import _state_machine as config
@@ -55,6 +56,7 @@ STATE_MACHINES = (
     config.NUMBER,
     accounts.NUMBER,
     registrations.NUMBER,
+    peerings.NUMBER,
     TaskAuditStateMachine.number,
 )
 BUCKET_STATE_MACHINES = (

@@ -15,6 +15,7 @@ from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
 from microos._node.calls import CallStarter
 from microos._node.node_service import node_service
+from microos._peering.peerings import Peerings
 from microos.auth._auth import Auth
 from microos.auth._driver import AuthDriver
 from microos.config._config import Config
@@ -123,6 +124,7 @@ class Features:
     log_levels: LevelOverrides
     messages: MessageBus
     metric_reporter: MetricReporter
+    peering: Peerings
     registry: Registry
     task_auditor: TaskAuditor
     task_children: ChildProcesses | None
@@ -223,6 +225,9 @@ def build_features(
     event_parts, events = _build_events(kernel, host, messages, task_store, eligibility)
     HttpSubscriptions(kernel, registry, event_parts, router, auth_state).register()
 
+    # Other clusters.
+    peering = Peerings(kernel, auth_driver, catalog, routing, event_parts)
+
     # Tables in external databases.
     application_finder = ApplicationFinder(kernel)
     db = Databases(
@@ -315,6 +320,7 @@ def build_features(
         log_levels=log_levels,
         messages=messages,
         metric_reporter=metric_reporter,
+        peering=peering,
         registry=registry,
         task_auditor=task_auditor,
         task_children=task_children,

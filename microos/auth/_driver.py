@@ -18,6 +18,7 @@ from microos.auth import _tokens as tokens
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._own_token import ServiceToken
+from microos.auth._peers import RELAY_PREFIX, PeerAccounts
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, UnauthorizedError
 from microos.settings import AuthSettings
@@ -29,10 +30,13 @@ if TYPE_CHECKING:
 class AccountAuthority(TokenAuthority):
     """Answers the authorizer's questions from the cluster's accounts and the external provider."""
 
-    def __init__(self, kernel: Kernel, issuer: TokenIssuer, own_token: ServiceToken) -> None:
+    def __init__(
+        self, kernel: Kernel, issuer: TokenIssuer, own_token: ServiceToken, peers: PeerAccounts
+    ) -> None:
         self._kernel = kernel
         self._issuer = issuer
         self._own_token = own_token
+        self._peers = peers
 
     def cached_identity(self, token: str) -> Identity | None:
         provider = self._issuer.provider
@@ -40,9 +44,11 @@ class AccountAuthority(TokenAuthority):
             identity = provider.cached_identity(token)
             if identity is not None:
                 return identity
-        return self._issuer.tokens.cached_identity(token)
+        return self._issuer.tokens.cached_identity(token) or self._peers.verified.get(token)
 
     async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
+        if token.startswith(RELAY_PREFIX):
+            return await self._peers.verify(token, recipient)
         return await self._issuer.verify(token, recipient)
 
     async def require_state(self) -> None:
@@ -85,6 +91,7 @@ class AuthDriver(Handle):
 
         self.log = AuthLog(kernel, name)
         self.secrets = SecretChecker(kernel, self.log)
+        self.peers = PeerAccounts(self.log, kernel.node_id)
         self.issuer = TokenIssuer(kernel, settings, self.log, services)
         self.rejections = self.issuer.rejections
         self.own_token = ServiceToken(kernel, settings, self.log, self.secrets, self.issuer)
@@ -93,7 +100,7 @@ class AuthDriver(Handle):
 
         # Let the authorizer ask us about tokens, and keep it up to date as accounts and rules
         # change.
-        self._authority = AccountAuthority(kernel, self.issuer, self.own_token)
+        self._authority = AccountAuthority(kernel, self.issuer, self.own_token, self.peers)
         kernel.access.register_authority(self._authority)
         kernel.state_machines.register(self.log.state_machine, self._on_event)
 
@@ -119,6 +126,7 @@ class AuthDriver(Handle):
     def _apply_changes(self) -> None:
         """Apply changed accounts, keys and rules, even to streams that are already open."""
         self.issuer.tokens.changed()
+        self.peers.verified.clear()
         self._access.replace(self.log.state_machine.rules.values(), self.log.state_machine.mode)
         self._drop_invalid_tokens()
 

@@ -24,6 +24,7 @@ from microos.auth import _passwords as passwords
 from microos.auth._guesses import GuessLimiter
 from microos.auth._log import AuthLog
 from microos.auth._messages import StoredAccount, normalize_name
+from microos.auth._peers import is_peer
 from microos.errors import UnauthorizedError
 
 HASHES_MAX = 2
@@ -125,6 +126,12 @@ class SecretChecker:
         if account is None:
             self._log_wrong_secret(name, client)
             raise UnauthorizedError("incorrect account name or secret", reason="invalid_client")
+        if is_peer(account):
+            raise UnauthorizedError(
+                f"the account {name!r} belongs to another cluster, and can only be used with "
+                "`microos peering add`",
+                reason="invalid_client",
+            )
         if browser is not None:
             self._guesses.record_success(name, browser)  # It is familiar from now on.
         return account

@@ -8,7 +8,7 @@ thread share one immutable snapshot, which is replaced whenever either source ch
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import filterfalse
+from itertools import chain, filterfalse
 from math import inf
 from types import MappingProxyType
 from typing import NamedTuple
@@ -71,6 +71,8 @@ class ServiceCatalog:
 
         self.own: dict[str, ServiceRecord] = {}
         """The services that this node announces, by name."""
+        self._imported: dict[str, tuple[ServiceRecord, ...]] = {}
+        """The other clusters' services that this node announces, by peering."""
         self.declared: dict[str, list[Callable[[], None]]] = {}
         """The functions that withdraw this node's external services, by name."""
         self._services_by_member: dict[str, _MemberServices] = {}
@@ -113,6 +115,10 @@ class ServiceCatalog:
     def instances(self, service: str) -> tuple[Instance, ...]:
         return self.snapshot.get(service, ())
 
+    def own_instances(self, service: str) -> tuple[Instance, ...]:
+        """Return a service's instances in this cluster, without the imported ones."""
+        return tuple([each for each in self.instances(service) if not each.cluster])
+
     def options(self, service: str) -> dict[str, Mapping[str, EndpointOptions]]:
         """Return the endpoint options of the instances that announce them, by node ID."""
         listings = zip(self.instances(service), self.records.get(service, ()), strict=True)
@@ -122,16 +128,30 @@ class ServiceCatalog:
 
     def publish(self, own: dict[str, ServiceRecord]) -> None:
         """Replace the services that this node announces."""
-        data = encode(tuple(own[name] for name in sorted(own)))
-        if len(data) > limits.RECORD_MAX:
+        self._publish(own, self._imported)
+
+    def publish_imported(self, peering: str, records: tuple[ServiceRecord, ...]) -> None:
+        """Replace the services that this node announces for a peering."""
+        if records != self._imported.get(peering, ()):
+            imported = {**self._imported, peering: records}
+            self._publish(self.own, {name: each for name, each in imported.items() if each})
+
+    def _publish(
+        self, own: dict[str, ServiceRecord], imported: dict[str, tuple[ServiceRecord, ...]]
+    ) -> None:
+        records = [*[own[name] for name in sorted(own)], *chain(*imported.values())]
+        data = encode(records)
+        if len(data) > limits.RECORD_MAX or len(records) > limits.SERVICES_PER_NODE:
             raise LimitError(
-                f"this node's service announcements ({len(data)} bytes) exceed the limit of "
-                f"{limits.RECORD_MAX} bytes; announce fewer services or simplify their schemas"
+                f"this node's {len(records)} service announcements ({len(data)} bytes) exceed the "
+                f"limit of {limits.SERVICES_PER_NODE} or {limits.RECORD_MAX} bytes; announce fewer "
+                "services or simplify their schemas"
             )
         self.own = own
+        self._imported = imported
         if self._is_withheld:
             return
-        is_serving = any(own[name].endpoints or name.startswith("db.") for name in own)
+        is_serving = any(each.endpoints or each.name.startswith("db.") for each in records)
         self._kernel.members.announce(data, is_serving=is_serving)
 
     async def withhold_without_state(self) -> None:
@@ -206,7 +226,7 @@ class ServiceCatalog:
 
     def _announces(self, member: GossipMember, service: str) -> bool:
         records = self._decode_services(member, records_in_use={})
-        return any(record.name == service for record in records)
+        return any(record.name == service and not record.imported for record in records)
 
     def _rebuild(self) -> None:
         """Rebuild the service catalog, and notify the watchers of any services that changed."""
@@ -377,7 +397,7 @@ def _listing_order(listing: _Listing) -> tuple[int, str]:
 def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert) -> Instance:
     is_dead = member.state is MemberState.DEAD
     port = service.port or member.address.port
-    return Instance(
+    instance = Instance(
         service=service.name,
         version=service.version,
         node=member.node_id,
@@ -389,6 +409,18 @@ def _instance(member: GossipMember, service: ServiceRecord, health: HealthAdvert
         state="unreachable" if is_dead else member.state.name.lower(),
         health="critical" if is_dead else health.for_service(service.name),
         zone=advert_of(member).zone,
+    )
+    imported = service.imported
+    if imported is None:
+        return instance
+    return msgspec.structs.replace(
+        instance,
+        # The member may run the same service itself, or import it from several clusters.
+        node=f"{member.node_id}/{imported.cluster}",
+        name=f"{imported.cluster}@{member.name}",
+        health="critical" if is_dead else imported.health,
+        cluster=imported.cluster,
+        latency=imported.latency,
     )
 
 
@@ -419,7 +451,7 @@ def _has_crashed(
 ) -> bool:
     """Return whether an instance's process died, was replaced, or exited with an exception."""
     assert removal.before is not None
-    if removal.before.is_registered:
+    if removal.before.is_registered or removal.before.cluster:
         return False
     old = old_services[removal.before.node].member
     new = next((member for member in members if member.node_id == old.node_id), None)

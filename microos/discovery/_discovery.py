@@ -439,7 +439,7 @@ def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:
     """
     if not service:
         return None
-    nodes = {instance.node for instance in discovery.instances(service)}
+    nodes = {instance.node for instance in discovery._catalog.own_instances(service)}
     if not nodes:
         raise ValueError(
             f"no instances of service {service!r} are running; run `microos services` to list the "

@@ -97,7 +97,7 @@ class Eligibility:
         rank = self.standing(service).rank
         return [
             each.name
-            for each in self._catalog.instances(service)
+            for each in self._catalog.own_instances(service)
             if each.node != self._catalog.node_id
             and each.state == "alive"
             and self.standing_of(each).rank < rank

@@ -5,6 +5,7 @@ from typing import Literal
 
 import msgspec
 
+from microos._base.types import NodeId
 from microos._kernel.membership.health import Health
 from microos.discovery._record import Subscription
 from microos.discovery._registration import NODE_PREFIX
@@ -63,6 +64,11 @@ class Instance(msgspec.Struct, frozen=True):
     def is_registered(self) -> bool:
         """Whether this is a registered HTTP server, which has no node behind it."""
         return self.node.startswith(NODE_PREFIX)
+
+    @property
+    def _forwarder(self) -> NodeId:
+        """The ID of the member that forwards an imported instance's calls."""
+        return NodeId(self.node.partition("/")[0])
 
     @property
     def reachable(self) -> bool:

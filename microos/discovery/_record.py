@@ -52,6 +52,15 @@ class EndpointOptions(msgspec.Struct, frozen=True, array_like=True):
 DEFAULT_OPTIONS = EndpointOptions()
 
 
+class ImportedFrom(msgspec.Struct, frozen=True, array_like=True):
+    """Marks the record of a service whose calls a member forwards to another cluster."""
+
+    cluster: _Text
+    health: Health
+    latency: float
+    """The round-trip time to that cluster, in seconds."""
+
+
 class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
     """One service instance, as announced by its node."""
 
@@ -70,6 +79,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, array_like=True):
     """The options of each endpoint, even an internal one, unless they are the defaults. Built-in
     services announce None, which keeps every node's record small.
     """
+    imported: ImportedFrom | None = None
 
 
 Record = Annotated[tuple[ServiceRecord, ...], msgspec.Meta(max_length=limits.SERVICES_PER_NODE)]
@@ -83,6 +93,5 @@ def services_of(member: GossipMember) -> dict[str, Health]:
     except RemoteProtocolError:
         return {}
     health = health_of(member)
-    return {
-        each.name: health.for_service(each.name) for each in records if not is_internal(each.name)
-    }
+    names = [each.name for each in records if not (each.imported or is_internal(each.name))]
+    return {name: health.for_service(name) for name in names}

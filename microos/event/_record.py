@@ -89,6 +89,11 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     """The W3C trace flags of the publishing span."""
     trace_state: str = ""
     """The W3C `tracestate` header of the publishing span, or an empty string."""
+    cluster: str = ""
+    """The name of the peering through which the event was copied, or an empty string.
+
+    The `id` of a copy starts with this name and a slash. Its `origin` is the other cluster's claim.
+    """
 
 
 class FailedEvent(msgspec.Struct, frozen=True):
@@ -153,6 +158,7 @@ class EventRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ] = {}
     span: Annotated[bytes, msgspec.Meta(max_length=limits.EVENT_TRACE_CONTEXT_MAX)] = b""
     """The publisher's span context (see `RecordedSpan.encode_event_context`)."""
+    cluster: _Text = ""
 
 
 class StoredEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -185,6 +191,11 @@ def effective_id(record: EventRecord, position: int) -> str:
 def original_id(record: EventRecord) -> str:
     """Return the original event's ID if this is a retried dead letter, or else an empty string."""
     return "" if record.topic.endswith(DEAD_LETTER_SUFFIX) else record.metadata.get(FAILED_ID, "")
+
+
+def is_redelivery(record: EventRecord) -> bool:
+    """Return whether a record repeats an earlier event, for the group that had failed on it."""
+    return FAILED_GROUP in record.metadata or FAILED_ID in record.metadata
 
 
 def media_type(content_type: str) -> str:
@@ -278,4 +289,5 @@ def build_event(record: EventRecord, position: int, value: Any, attempt: int = 1
         attempt,
         trace_flags,
         trace_state,
+        record.cluster,
     )

@@ -60,6 +60,12 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
     """Every matching event up to this position is in this page or an earlier one."""
     evicted: int = 0
     """The number of skipped chunks, which a cluster without data directories had no memory for."""
+    expired: int = 0
+    """The position of the newest event that the log no longer retains, on any topic."""
+
+    def has_news(self, after: int) -> bool:
+        """Return whether a reader at this position must see the page, rather than keep waiting."""
+        return bool(self.events or self.evicted) or 0 < after < self.expired
 
 
 class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):

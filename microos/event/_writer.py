@@ -20,10 +20,12 @@ from microos._base.values import UNTYPED, Codec
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import context_for_node, current_front_end, in_caller, in_node
 from microos._kernel.kernel import Kernel
-from microos.errors import LimitError, MicroosError, RejectedError, UncertainError
+from microos.errors import LimitError, MicroosError, RejectedError, RemoteProtocolError, UncertainError
+from microos.event._log.state_machine import CopyEvents, EventStateMachine
 from microos.event._messages.transient import MessageBus
 from microos.event._record import (
     EventRecord,
+    decode_record,
     effective_id,
     original_id,
     packed_value,
@@ -195,6 +197,13 @@ class EventWriter:
             span.fields = {EVENT_ID: " ".join(ids[:TRACED_IDS_MAX])[: limits.SPAN_TEXT_MAX]}
         return Appended(positions, ids)
 
+    async def append_copies(self, command: CopyEvents) -> None:
+        """Append another cluster's events, and forward them to transient subscribers."""
+        await self._kernel.log.execute(EventStateMachine, command, timeout=TIMEOUT)
+        if command.records and not self._messages.is_prepared:
+            await self._learn_subscribers(TIMEOUT)
+        self._notify_subscribers(list(map(decode_record, command.records)), is_republished=True)
+
     def _stamp(
         self, records: Sequence[EventRecord], span: bytes, is_republished: bool
     ) -> list[EventRecord]:
@@ -315,6 +324,16 @@ class EventWriter:
         origin = origin or self._origin
         time = 0  # `append` sets it.
         return EventRecord(topic, key, id, time, origin, data, content_type, dict(metadata))
+
+
+def check_foreign(record: EventRecord) -> None:
+    """Raise `RemoteProtocolError` for another cluster's event that `publish` would reject."""
+    try:
+        check_publishable(record.topic)
+        _check_attributes(record.topic, record.key, record.id, record.content_type)
+        _check_metadata(record.topic, record.metadata)
+    except (ValueError, LimitError) as error:
+        raise RemoteProtocolError(str(error)) from None
 
 
 def _size_of(records: list[EventRecord]) -> int:

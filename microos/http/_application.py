@@ -16,6 +16,7 @@
 | `/metrics` | the metrics of this process; this works without a node (`_scrapes.py`) |
 | `/metrics/cluster` | the metrics of every process, and of the cluster itself |
 | `/api/v1/…` | the admin operations that declare `http` (see `_node/web/`), after authentication |
+| `/api/v1/peering/…` | the requests of other clusters (`_peering.py`) |
 | `/api/v1/openapi.json` | the OpenAPI document for those operations (`_openapi.py`) |
 | `/oauth/…` | user login and token endpoints (`_oauth.py`) |
 """
@@ -85,6 +86,7 @@ from microos.http import _oauth as oauth
 from microos.http._clients import forwarded_scope, hide_error
 from microos.http._health import HEALTH_ENDPOINTS, check_health, health_response
 from microos.http._openapi import document, endpoint_schemas
+from microos.http._peering import PeeringApp
 from microos.http._scrapes import scrape_cluster, scrape_process
 from microos.http._shedding import node_if_open
 from microos.http._shedding_middleware import SheddingMiddleware
@@ -168,6 +170,7 @@ def create_app(node: Any = None) -> Starlette:
     app = Starlette(
         routes=[
             *monitoring.routes(),
+            Route("/api/v1/peering/{action}", PeeringApp(get_node, get_open_node), methods=["POST"]),
             Mount("/api/v1", api),
             *logins.routes(),
             *_ConsoleApp(get_node).routes(),

@@ -48,7 +48,7 @@ from microos.router._middleware import (
     filter_middleware,
 )
 from microos.router._retry import lacks_endpoint, never_started, refuses_repeats
-from microos.router._selection import InstanceSelector
+from microos.router._selection import OWN_CLUSTER, InstanceSelector, within_own_cluster
 from microos.router._state import NO_NODES, RoutedAttempt, RoutedEndpoint
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
@@ -190,7 +190,7 @@ class CallDispatcher:
         call = OutgoingCall(
             contract, service, name, arguments, deadline, span, key, access_token, flags
         )
-        call._selector = selector
+        call._selector = selector if streams is None else within_own_cluster(selector, name)
         call._streams = streams
         # Someone else has chosen the deadline if an inherited one leaves less than half of our
         # timeout, or if the call is in JSON, which means that it comes from a gateway's client.
@@ -230,6 +230,42 @@ class CallDispatcher:
         if has_result and isinstance(contract, EncodedContract):
             return result
         return result.decode(contract)
+
+    async def relay(
+        self, contract: EncodedContract, body: bytes, timeout: float, metadata: dict[str, str]
+    ) -> tuple[bytes, Mapping[str, str]]:
+        """Make another cluster's call. See `Routing.relay`."""
+        now = self._scheduler.now()
+        shared = self._shared
+        name = contract.name
+        endpoint = shared.look_up(name)
+        service = endpoint.service.name
+        span = shared.recorder.span("call", name, durations=shared.durations)
+        token = self._access.token_for(service)
+        call = OutgoingCall(
+            contract, service, name, (), now + timeout, span, None, token, contract.flags, metadata
+        )
+        call._selector = OWN_CLUSTER
+        call._is_relayed = True
+        # The other cluster may have sent a repeatable call elsewhere too, like a hedge.
+        call._was_hedged = bool(contract.idempotent)
+        # It has also chosen the deadline, and mustn't be able to open our circuits with that.
+        call._fair_timeout = endpoint.fair_timeout(is_imposed=True)
+
+        endpoint.calls += 1
+        endpoint.in_progress += 1
+        try:
+            encoded = self._route(call, body, endpoint, now)
+            try:
+                result = await self._attempt(encoded, encoded.first_attempt)
+            except MicroosError as error:
+                result = await self._retry(encoded, error)
+        except BaseException as error:
+            endpoint.end_call(span, error)
+            raise
+        finally:
+            endpoint.in_progress -= 1
+        return result.decode(contract), call.reply_metadata
 
     async def _look_up_in_node(self, name: str) -> RoutedEndpoint:
         """Return an endpoint's routing state, which only the node's thread may create.
@@ -488,7 +524,7 @@ class CallDispatcher:
 
     def _must_restore(self, call: OutgoingCall, error: MicroosError) -> bool:
         # What a gateway passes on must not depend on the classes that its process happens to have.
-        is_for_application = self.has_middleware or not call._flags & JSON
+        is_for_application = self.has_middleware or not (call._flags & JSON or call._is_relayed)
         return is_for_application and has_application_errors(error)
 
     def _stream(self, encoded: EncodedCall, attempt: RoutedAttempt) -> Awaitable[ResponseFrame]:

@@ -6,12 +6,25 @@ from collections.abc import Callable
 
 import msgspec
 
+from microos._base.codec import encode
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome
 from microos.router._middleware import OutgoingCall
 from microos.router._policy import Retry
 from microos.router._retry import RetryState
 from microos.router._state import RoutedAttempt, RoutedEndpoint
+from microos.rpc.messages import APPLICATION
+
+FORWARD = "microos.peering.forward"
+"""The endpoint at which a member takes a `ForwardedCall`."""
+
+
+class ForwardedCall(msgspec.Struct, frozen=True, array_like=True):
+    """A call to an imported instance, as it travels to the member that announces the instance."""
+
+    cluster: str
+    endpoint: str
+    body: bytes
 
 
 class EncodedCall(msgspec.Struct, eq=False):
@@ -56,15 +69,25 @@ class EncodedCall(msgspec.Struct, eq=False):
         has_headers = span.trace.propagated or call._split_entry
         metadata = call._sent_metadata if has_headers else call.metadata
 
+        node_id = attempt.node_id
+        endpoint = call.endpoint
+        body = self.body
+        flags = call._flags
+        if cluster := attempt.instance.cluster:
+            node_id = attempt.instance._forwarder
+            endpoint = FORWARD
+            body = encode(ForwardedCall(cluster, call.endpoint, body))
+            flags &= ~APPLICATION  # Otherwise, the call couldn't reach an internal endpoint.
+
         return calls.post(
-            attempt.node_id,
-            call.endpoint,
-            self.body,
+            node_id,
+            endpoint,
+            body,
             call.deadline,
             done,
             attempt=call.attempt,
             metadata=metadata or None,
-            flags=call._flags,
+            flags=flags,
             span=span.encode_context(call.attempt),
             token=call._token,
             gather=True,  # Under load, share a write with this loop iteration's other calls.

@@ -6,7 +6,7 @@ Applications configure and inspect it through `node.router` (`router/_router.py`
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from microos._base import limits, shared_state
@@ -25,7 +25,7 @@ from microos.discovery._instance import Instance
 from microos.errors import LimitError
 from microos.gossip.members import MemberState
 from microos.router._call import CallDispatcher, DispatchContext
-from microos.router._middleware import CallMiddleware, EndpointContract
+from microos.router._middleware import CallMiddleware, EncodedContract, EndpointContract
 from microos.router._outliers import Ejection
 from microos.router._pick import Candidate
 from microos.router._policy import Policy
@@ -182,6 +182,20 @@ class Routing:
             dispatcher = CallDispatcher(self._shared, path.calls, self._loop_middleware, run_inline)
             path.parts[self] = dispatcher
         return dispatcher.call(*call)
+
+    def relay(
+        self, contract: EncodedContract, body: bytes, timeout: float, metadata: dict[str, str]
+    ) -> Coroutine[Any, Any, tuple[bytes, Mapping[str, str]]]:
+        """Pass another cluster's call to one of our own instances, in the node's thread.
+
+        The result is the response's body and metadata. This process's middleware doesn't apply,
+        because it might lend the call the application's credentials.
+        """
+        return self._relay_dispatcher.relay(contract, body, timeout, metadata)
+
+    @cached_property
+    def _relay_dispatcher(self) -> CallDispatcher:
+        return CallDispatcher(self._shared, self._kernel.calls, (), run_inline)
 
     def begin_call(
         self, endpoint: RoutedEndpoint, parent: RemoteParent | None = None

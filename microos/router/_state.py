@@ -403,6 +403,8 @@ class RoutedEndpoint:
 
         A critical one is no last resort, because its address may belong to a stranger by now.
         """
+        if instance.cluster:
+            return self.function != "*"  # Only calls cross between clusters, not HTTP requests.
         return not instance.is_registered or (self.function == "*" and instance.health == "passing")
 
     def sync(self, removed: Sequence[str]) -> None:

@@ -430,9 +430,10 @@ class TaskInspector:
         # Every instance that declares the schedule stands for election, so it has a leader if one
         # of them is running.
         state: Literal["active", "stopped", "removed"]
+        instances = self._discovery.instances(service_of(name))
         if self._locks.owner(LEADERS, name) is not None:
             state = "active"
-        elif any(not each.is_registered for each in self._discovery.instances(service_of(name))):
+        elif any(not (each.is_registered or each.cluster) for each in instances):
             state = "removed"  # The service is running, but its code no longer has this schedule.
         else:
             state = "stopped"

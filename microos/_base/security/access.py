@@ -41,6 +41,13 @@ SIGN_UP = "microos:account:signup"
 REGISTER_PREFIX = "microos:register:"
 """Followed by a service's name, the scope that grants registering instances of that service."""
 
+EXPORT_PREFIX = "microos:export:"
+"""An account with such a scope belongs to another cluster, and can only use what is exported."""
+
+EXPORT_SERVICE = EXPORT_PREFIX + "service:"
+EXPORT_TOPIC = EXPORT_PREFIX + "topic:"
+"""These are followed by a service's name and by a topic pattern."""
+
 PLATFORM_SCOPES = (
     ADMIN,
     ADMIN_READ,
@@ -164,7 +171,7 @@ class AccessDenied(msgspec.Struct, frozen=True):
 
 def check_scope_name(scope: str) -> None:
     """Raise `ValueError` if `scope` has the reserved prefix but isn't one of the platform's."""
-    if re.fullmatch(rf"{REGISTER_PREFIX}\w[\w.:-]*", scope):
+    if re.fullmatch(rf"({REGISTER_PREFIX}|{EXPORT_SERVICE})\w[\w.:-]*|{EXPORT_TOPIC}.+", scope):
         return
     if scope.lower().startswith("microos:") and scope not in PLATFORM_SCOPES:
         closest = closest_name(scope.lower(), PLATFORM_SCOPES, cutoff=0.0)
@@ -832,6 +839,9 @@ class Authorizer:
         # The rules also get all of the account's scopes. Otherwise, an account could evade a rule
         # that denies one of them by leaving it out of its token.
         account_scopes = frozenset() if identity is None else identity.held
+        if token_scopes and "/" not in resource:
+            # An export needs no rule to allow its calls, although one can still deny them.
+            public = public or EXPORT_SERVICE + resource.rpartition(".")[0] in token_scopes
         decision = self.policy.decide(
             resource, source, token_scopes, held=account_scopes, scope=scope, public=public
         )

@@ -1,11 +1,14 @@
-"""A minimal HTTP/1.1 client for health checks and event deliveries.
+"""A minimal HTTP/1.1 client for health checks, event deliveries and peerings.
 
-Whoever registers an instance chooses the URL, so this client must be useless for exploring the
-node's network (server-side request forgery):
+Whoever registers an instance chooses the URL, so `request` must be useless for exploring the node's
+network (server-side request forgery):
 
 - It checks every address that a name resolves to, and connects to one that it has checked.
 - It follows no redirects, and reveals nothing of a response but its status code.
 - A request has one deadline, and reads at most `RESPONSE_BYTES_MAX`.
+
+`connect` and `post` are for URLs that an administrator has chosen. They return the body, never
+repeat a request, and tell a request that wasn't sent from one that may have arrived.
 
 Import this module lazily, because most nodes never need h11.
 """
@@ -18,6 +21,7 @@ import re
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, Protocol, cast
 from urllib.parse import urlsplit
 
@@ -27,13 +31,19 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import Address
-from microos._kernel.net.network import ByteStream, Network
+from microos._kernel.net.network import ByteStream, Network, PollableStream
 
 RESPONSE_BYTES_MAX = 64 * limits.KIB
 """How much of a response is read, including its headers and any interim responses."""
 
-IDLE_TIMEOUT = 1.0
-"""Seconds until idle connections are closed. Most servers wait at least twice as long."""
+BODIES_BYTES_MAX = 64 * limits.MIB
+"""The combined size of the bodies that one client is receiving."""
+
+IDLE_TIMEOUT = 1.5
+"""Seconds until an idle connection is closed.
+
+A request that crosses the server's own close is lost, so this is below gunicorn's two seconds.
+"""
 
 IDLE_MAX = 64
 
@@ -65,6 +75,20 @@ class HttpTarget(NamedTuple):
     authority: str
     path: str
     """The path and the query."""
+
+
+class HttpResponse(NamedTuple):
+    status: int
+    media_type: str
+    body: bytes
+
+
+def check_ca(certificates: str) -> None:
+    """Raise `ValueError` unless a string holds certificates in PEM format."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificates)
+    except (ssl.SSLError, TypeError):
+        raise ValueError("the CA file has no valid certificate in PEM format") from None
 
 
 def parse_url(url: str) -> HttpTarget:
@@ -106,17 +130,23 @@ class HttpRuntime(Protocol):
 
 
 class HttpClient:
-    """Sends requests and returns their status codes.
+    """Sends requests, and keeps idle connections for reuse.
 
     In each method, `allowed` lists the CIDRs that may be contacted, and None allows any address.
     `party` is passed on to `Network.resolve`.
+
+    Args:
+        ca: The certificates to trust instead of the system's, in PEM format.
     """
 
-    def __init__(self, runtime: HttpRuntime) -> None:
+    def __init__(self, runtime: HttpRuntime, *, ca: str = "") -> None:
+        self._ca = ca
+        self._body_bytes = 0
         self._runtime = runtime
         self._clock = runtime.clock
         self._tls_context: ssl.SSLContext | None = None
-        self._idle: list[_HttpConnection] = []
+        self._idle: list[HttpConnection] = []
+        """The one that was used last comes last."""
         self._cancel_expiry: Callable[[], None] | None = None
 
     async def resolve(
@@ -181,13 +211,13 @@ class HttpClient:
                 addresses = await self.resolve(url, allowed, party)
                 if keep_alive and (connection := self._take_idle(target, addresses)):
                     try:
-                        status = await connection.exchange(request, body)
+                        status = (await connection.exchange(request, body)).status_code
                     except HttpRequestError:  # The server may have closed it while it was idle.
                         connection.close()
                         connection = None
                 if connection is None:
                     connection = await self._connect(target, addresses, deadline)
-                    status = await connection.exchange(request, body)
+                    status = (await connection.exchange(request, body)).status_code
                 with self._clock.timeout_at(self._clock.now() + BODY_TIMEOUT):
                     await connection.discard_body()
         finally:
@@ -199,6 +229,54 @@ class HttpClient:
             raise HttpRequestError(f"{target.authority} didn't respond within {timeout:g} s")
         return status
 
+    async def connect(self, url: str, timeout: float) -> HttpConnection:
+        """Return an idle or a new connection, which must be passed to `post` or closed.
+
+        Raises:
+            HttpConnectError: If there is no connection within `timeout` seconds.
+        """
+        target = parse_url(url)
+        for connection in self._idle[::-1]:
+            if connection.target == target:
+                self._idle.remove(connection)
+                if connection.is_quiet():
+                    return connection
+                connection.close()
+        deadline = self._clock.now() + timeout
+        with self._clock.timeout_at(deadline):
+            return await self._connect(target, await self.resolve(url, None), deadline)
+        raise HttpConnectError(f"can't connect to {target.authority} within {timeout:g} s")
+
+    async def post(
+        self,
+        connection: HttpConnection,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        size_max: int,
+    ) -> HttpResponse:
+        """Send a request once, and release the connection. The caller must set a timeout.
+
+        Raises:
+            HttpRequestError: If the response is invalid, or its body exceeds `size_max` bytes.
+        """
+        received = bytearray()
+        try:
+            target = connection.target._replace(path=path)
+            request = _build_request("POST", target, headers, body, keep_alive=True)
+            response = await connection.exchange(request, body)
+            connection.bytes_left += size_max
+            while data := await connection.receive_data():
+                received += data
+                self._body_bytes += len(data)
+                if len(received) > size_max or self._body_bytes > BODIES_BYTES_MAX:
+                    raise HttpRequestError(f"{target.authority} sent a response that is too large")
+        finally:
+            self._body_bytes -= len(received)
+            self._release(connection)
+        media_type = dict(response.headers).get(b"content-type", b"").partition(b";")[0]
+        return HttpResponse(response.status_code, media_type.decode("latin-1"), bytes(received))
+
     def close(self) -> None:
         """Close the idle connections. The client remains usable."""
         if self._cancel_expiry is not None:
@@ -209,7 +287,7 @@ class HttpClient:
 
     def _take_idle(
         self, target: HttpTarget, addresses: Sequence[Address]
-    ) -> _HttpConnection | None:
+    ) -> HttpConnection | None:
         for connection in reversed(self._idle):
             # The name matters too, because the certificate was verified for it.
             origin = (connection.target.is_tls, connection.target.host)
@@ -218,17 +296,27 @@ class HttpClient:
                 return connection
         return None
 
-    def _release(self, connection: _HttpConnection) -> None:
+    def _release(self, connection: HttpConnection) -> None:
+        """Keep a connection for the next request if it is reusable, and otherwise close it."""
         if len(self._idle) >= IDLE_MAX or not connection.prepare_reuse():
             connection.close()
             return
+        connection.expires_at = self._clock.now() + IDLE_TIMEOUT
         self._idle.append(connection)
         if self._cancel_expiry is None:
-            self._cancel_expiry = self._clock.call_at(self._clock.now() + IDLE_TIMEOUT, self.close)
+            self._cancel_expiry = self._clock.call_at(connection.expires_at, self._expire)
+
+    def _expire(self) -> None:
+        self._cancel_expiry = None
+        # The timer may fire a little early, because clocks round.
+        while self._idle and self._idle[0].expires_at <= self._clock.now() + 0.001:
+            self._idle.pop(0).close()
+        if self._idle:
+            self._cancel_expiry = self._clock.call_at(self._idle[0].expires_at, self._expire)
 
     async def _connect(
         self, target: HttpTarget, addresses: Sequence[Address], deadline: float
-    ) -> _HttpConnection:
+    ) -> HttpConnection:
         problem = "timed out"
         cause = None  # This tells the router whether it was we who had run out of sockets.
         for index, address in enumerate(addresses):
@@ -245,11 +333,12 @@ class HttpClient:
                     problem = "untrusted certificate" if is_untrusted else "TLS handshake failed"
         raise HttpConnectError(f"can't connect to {target.authority}: {problem}") from cause
 
-    async def _connect_to(self, target: HttpTarget, address: Address) -> _HttpConnection:
-        connection = _HttpConnection(target, await self._runtime.network.dial(address))
+    async def _connect_to(self, target: HttpTarget, address: Address) -> HttpConnection:
+        connection = HttpConnection(target, await self._runtime.network.dial(address))
         if target.is_tls:
             try:
-                context = self._tls_context or await self._runtime.work(ssl.create_default_context)
+                create_context = partial(ssl.create_default_context, cadata=self._ca or None)
+                context = self._tls_context or await self._runtime.work(create_context)
                 self._tls_context = context
                 await connection.start_tls(context)
             except BaseException:
@@ -283,7 +372,7 @@ class _TlsTransport:
         return await self._stream.receive_some(RESPONSE_BYTES_MAX)
 
 
-class _HttpConnection:
+class HttpConnection:
     def __init__(self, target: HttpTarget, stream: ByteStream) -> None:
         self.target = target
         self.peer = stream.peer
@@ -291,7 +380,12 @@ class _HttpConnection:
         self._socket = stream
         self._stream: ByteStream | trio.abc.Stream = stream
         self._protocol = h11.Connection(h11.CLIENT, max_incomplete_event_size=RESPONSE_BYTES_MAX)
-        self._bytes_left = RESPONSE_BYTES_MAX
+        self.bytes_left = RESPONSE_BYTES_MAX
+        self.expires_at = 0.0
+
+    def is_quiet(self) -> bool:
+        """Return False if the server has closed this idle connection, or sent anything on it."""
+        return cast(PollableStream, self._socket).receive_nowait(1) is None
 
     async def start_tls(self, context: ssl.SSLContext) -> None:
         transport = cast(trio.abc.Stream, _TlsTransport(self._socket))
@@ -301,8 +395,8 @@ class _HttpConnection:
         await stream.do_handshake()
         self._stream = stream
 
-    async def exchange(self, request: h11.Request, body: bytes) -> int:
-        """Send a request, and return the status code of its final response."""
+    async def exchange(self, request: h11.Request, body: bytes) -> h11.Response:
+        """Send a request, and return the head of its final response."""
         events = (request, h11.Data(body), h11.EndOfMessage())
         data = b"".join(self._protocol.send(event) or b"" for event in events)
         # A server may reject a request without reading all of it, so look for a response anyway.
@@ -311,12 +405,17 @@ class _HttpConnection:
         while True:
             event = await self._next_event()
             if isinstance(event, h11.Response):
-                return event.status_code
+                return event
+
+    async def receive_data(self) -> bytes:
+        """Return the next part of the response's body, or `b""` at its end."""
+        event = await self._next_event()
+        return event.data if isinstance(event, h11.Data) else b""
 
     async def discard_body(self) -> None:
         with suppress(HttpRequestError):
-            while self._protocol.their_state is h11.SEND_BODY:
-                await self._next_event()
+            while await self.receive_data():
+                pass
 
     def prepare_reuse(self) -> bool:
         """Get ready for another request, and return False if that is impossible."""
@@ -325,15 +424,15 @@ class _HttpConnection:
         if not is_done or surplus:
             return False
         self._protocol.start_next_cycle()
-        self._bytes_left = RESPONSE_BYTES_MAX
+        self.bytes_left = RESPONSE_BYTES_MAX
         return True
 
     async def _next_event(self) -> object:
         problem = "sent a response that is too large"
         try:
-            while (event := self._protocol.next_event()) is h11.NEED_DATA and self._bytes_left:
-                data = await self._stream.receive_some(self._bytes_left)
-                self._bytes_left -= len(data)
+            while (event := self._protocol.next_event()) is h11.NEED_DATA and self.bytes_left:
+                data = await self._stream.receive_some(min(self.bytes_left, RESPONSE_BYTES_MAX))
+                self.bytes_left -= len(data)
                 self._protocol.receive_data(bytes(data))
             if event is not h11.NEED_DATA:
                 return event

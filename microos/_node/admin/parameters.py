@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from pathlib import Path
 from typing import Annotated, Any
 
 from msgspec import Meta
@@ -80,6 +81,14 @@ def parse_time(text: str) -> float:
     raise ValueError(
         f"expected a duration such as 10m or a time such as 2026-12-31T18:00, got {text!r}"
     )
+
+
+def read_text(path: str) -> str:
+    """Return a file's contents. This runs in the CLI, so the node needn't have the file."""
+    try:
+        return Path(path).read_text().strip()
+    except OSError as error:
+        raise ValueError(f"cannot read the file: {error.strerror}") from error
 
 
 HIDDEN = CliSyntax(hidden=True)

@@ -197,7 +197,7 @@ class EventLog:
         while self._kernel.log.is_local:  # This node may become an observer at any time.
             if after < self.state_machine.last:
                 page = await self._next_page(after, event_filter)
-                if page.events or page.evicted or self._clock.now() >= until:
+                if page.has_news(after) or self._clock.now() >= until:
                     return page
                 after = page.position
             elif self._clock.now() < until:
@@ -220,7 +220,7 @@ class EventLog:
 
         evicted = await self._scan(event_filter, after, take)
         position = events[-1].position if events else max(after, end)
-        return EventPage(tuple(events), position, evicted)
+        return EventPage(tuple(events), position, evicted, self.state_machine.expired)
 
     async def search(
         self, event_filter: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False

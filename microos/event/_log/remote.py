@@ -56,7 +56,7 @@ class RemoteLog:
         while True:
             wait = min(READ_WAIT, max(0.0, until - self._clock.now()))
             page = await self._request(ReadEventsRequest(event_filter, after, wait))
-            if page.events or page.evicted or self._clock.now() >= until:
+            if page.has_news(after) or self._clock.now() >= until:
                 return page
             after = page.position
 

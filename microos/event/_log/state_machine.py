@@ -26,7 +26,7 @@ from microos._base import limits
 from microos._base.hashing import xxh3
 from microos._base.security.access import ADMIN, Authorizer
 from microos._base.types import SessionId, pack_position
-from microos.errors import LimitError, OverloadedError
+from microos.errors import ConflictError, LimitError, OverloadedError
 from microos.event._log.chunk import EventChunk, decode_chunk
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
 from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
@@ -48,6 +48,7 @@ SECOND = 1_000_000
 """One second of log time, which is counted in microseconds."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -110,8 +111,26 @@ class DiscardChunks(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The position of each chunk's first event."""
 
 
+class CopyOffset(msgspec.Struct, frozen=True, array_like=True):
+    """How far another cluster's log has been copied."""
+
+    cluster_id: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
+    position: Position = 0
+    lost_at: float = 0.0
+    """The Unix time at which events were last found to have expired before they were copied."""
+
+
+class CopyEvents(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Append a peering's events and move its offset, provided that the offset is still `old`."""
+
+    peering: str
+    old: CopyOffset
+    new: CopyOffset
+    records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
+
+
 class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The result of `PublishEvents`."""
+    """The result of `PublishEvents` and `CopyEvents`."""
 
     positions: tuple[int, ...]
     repeated: tuple[int, ...] = ()
@@ -124,12 +143,12 @@ class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The result of every command other than `PublishEvents`."""
+    """The result of every other command."""
 
     retention: Retention
 
 
-Command = PublishEvents | SetRetention | PausePublishing | DiscardChunks
+Command = PublishEvents | CopyEvents | SetRetention | PausePublishing | DiscardChunks
 Result = PublishResult | RetentionResult
 
 
@@ -188,6 +207,8 @@ class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     topics: dict[str, int] = {}
     ids: IdWindowSnapshot = IdWindowSnapshot()
     is_paused: bool = False
+    expired: int = 0
+    copy_offsets: dict[str, CopyOffset] = {}
 
 
 class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
@@ -231,6 +252,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self._ids = IdWindow(state.ids)
         self.is_paused = state.is_paused
         """Whether new events are rejected because most voters' disks are nearly full."""
+        self.expired = state.expired
+        """The position of the newest event that has been removed."""
+        self._copy_offsets = dict(state.copy_offsets)
+        """By peering. They outlive it, so that adding it again copies no event twice."""
 
         # The chunks in memory aren't part of the snapshot, so drop those that it no longer lists.
         files = {closed.file for closed in self.closed}
@@ -246,6 +271,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             match command:
                 case PublishEvents():
                     return self._publish(command, stamp, events)
+                case CopyEvents():
+                    return self._copy(command, stamp, events)
                 case SetRetention():
                     self.retention = self.retention._changed(command)
                 case DiscardChunks(firsts):
@@ -280,17 +307,29 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 positions.append(original)
                 continue
 
-            # An event takes the position of its Raft log entry. One entry can hold many events,
-            # though, so if that position has been passed, the event takes the next free one.
-            position = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
-            self.last = position
+            position = self._append(record, data, stamp)
             positions.append(position)
             if record.id:
                 self._ids.add(record.topic, record.id, position, stamp.time)
-            stored = StoredEvent(position, key_hash(record.key, position), data)
-            self._append(record, stored, stamp)
         notifications.append(EventsAppended())
         return PublishResult(tuple(positions), tuple(repeated))
+
+    def copy_offset(self, peering: str) -> CopyOffset:
+        return self._copy_offsets.get(peering, CopyOffset())
+
+    def _copy(
+        self, command: CopyEvents, stamp: CommandStamp, notifications: list[object]
+    ) -> Result:
+        """Append another cluster's events. The offset rules out duplicates, so IDs don't matter."""
+        if command.old != self.copy_offset(command.peering):
+            raise ConflictError("these events have been copied already", reason="version")
+        records = [(decode_record(data), data) for data in command.records]
+        self._require_space([(record, len(data)) for record, data in records])
+
+        positions = [self._append(record, data, stamp) for record, data in records]
+        self._copy_offsets[command.peering] = command.new
+        notifications.append(EventsAppended())
+        return PublishResult(tuple(positions))
 
     def _require_room(self, records: list[EventRecord], encoded: tuple[bytes, ...]) -> None:
         """Reject events if they would exceed a limit or quota.
@@ -304,14 +343,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             for record, data in zip(records, encoded, strict=True)
             if not record.id or self._ids.find(record.topic, record.id) is None
         ]
-        if new and self.is_paused:
-            raise LimitError(
-                "cannot store new events: the disk is nearly full on a majority of the voters, and "
-                "the remaining space is reserved for configuration and locks; free up disk space "
-                "on the nodes that `microos doctor` names, or reduce retention with "
-                "`microos event retention --size`",
-                reason="quota",
-            )
+        self._require_space(new)
 
         # Every explicit ID is remembered for deduplication, so their number needs a limit too.
         new_ids = sum(1 for record, _size in new if record.id)
@@ -320,10 +352,17 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 f"more than {limits.EVENT_IDS_MAX} events with explicit IDs were published within "
                 "ten minutes; reduce the publish rate or omit `id=`"
             )
-        self._require_quotas(new)
 
-    def _require_quotas(self, new: list[tuple[EventRecord, int]]) -> None:
-        """Reject events, given with their sizes, if they would take a topic past its quota."""
+    def _require_space(self, new: list[tuple[EventRecord, int]]) -> None:
+        """Reject events, given with their sizes, if the disks or a topic's quota lack the space."""
+        if new and self.is_paused:
+            raise LimitError(
+                "cannot store new events: the disk is nearly full on a majority of the voters, and "
+                "the remaining space is reserved for configuration and locks; free up disk space "
+                "on the nodes that `microos doctor` names, or reduce retention with "
+                "`microos event retention --size`",
+                reason="quota",
+            )
         added: dict[str, int] = {}
         for event, size in new:
             if event.topic in self.retention.quotas:
@@ -339,8 +378,14 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                     reason="quota",
                 )
 
-    def _append(self, event: EventRecord, stored: StoredEvent, stamp: CommandStamp) -> None:
-        """Add an event to the open chunk, or to a new one if that chunk is full or too old."""
+    def _append(self, event: EventRecord, data: bytes, stamp: CommandStamp) -> int:
+        """Add an event to the open chunk, or to a new one if need be, and return its position."""
+        # An event takes the position of its Raft log entry. One entry can hold many events, though,
+        # so if that position has been passed, the event takes the next free one.
+        position = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
+        self.last = position
+        stored = StoredEvent(position, key_hash(event.key, position), data)
+
         chunk = self.open
         if len(chunk):
             is_full = chunk.size >= CHUNK_BYTES or len(chunk) >= limits.EVENTS_PER_CHUNK
@@ -359,6 +404,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self._times = (min(earliest, event.time), max(latest, event.time))
         self._topics[event.topic] = self._topics.get(event.topic, 0) + len(stored.record)
         chunk.add(event.topic, stored)
+        return position
 
     def _close(self, stamp: CommandStamp) -> None:
         """Close the open chunk. Cost: about 2 ms."""
@@ -385,6 +431,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             or len(self.closed) > limits.EVENT_CHUNKS_MAX
         ):
             closed = self.closed.popleft()
+            self.expired = closed.last
             self._deduct(closed)
             events.append(ChunkRemoved(closed))
 
@@ -465,6 +512,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self._topics,
             self._ids.snapshot(),
             self.is_paused,
+            self.expired,
+            self._copy_offsets,
         )
 
     def check(self) -> None:

@@ -543,6 +543,13 @@ class MemoryStream:
             raise trio.ClosedResourceError("the stream was closed")
         return self._in.read(max_bytes)
 
+    def receive_nowait(self, max_bytes: int) -> bytes | None:
+        try:
+            self._require_open()
+        except trio.BrokenResourceError:
+            return b""
+        return self._in.read(max_bytes) if self._in.readable() else None
+
     def channel_binding(self) -> str:
         return bind_channel(*((end.host, end.port) for end in (self._address, self.peer)))
 

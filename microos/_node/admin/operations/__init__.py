@@ -18,6 +18,7 @@ from microos._node.admin.operations import (  # noqa: F401
     kv,
     locks,
     node_statistics,
+    peering,
     policy,
     prometheus,
     registrations,

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Struct
 
 from microos._base.security.access import REGISTER_PREFIX
 from microos._node.admin.output import if_empty
-from microos._node.admin.parameters import CliSyntax, ServiceName, Ttl
+from microos._node.admin.parameters import CliSyntax, ServiceName, Ttl, read_text
 from microos._node.admin.registry import Arguments, operation
 from microos._node.internals import features_of
 from microos.discovery._registration import HttpSubscription, Registration, parse_address
@@ -23,13 +22,6 @@ if TYPE_CHECKING:
 class RegisteredInstance(Struct):
     service: str
     id: str
-
-
-def _read_secret(path: str) -> str:
-    try:
-        return Path(path).read_text().strip()
-    except OSError as error:
-        raise ValueError(f"cannot read the file: {error.strerror}") from error
 
 
 def _scope_for_service(arguments: Arguments) -> str:
@@ -58,7 +50,7 @@ async def register(
     subscriptions: Annotated[
         tuple[HttpSubscription, ...], CliSyntax("--subscription", "JSON", json.loads)
     ] = (),
-    secret: Annotated[str, CliSyntax("--webhook-secret-file", "FILE", _read_secret)] = "",
+    secret: Annotated[str, CliSyntax("--webhook-secret-file", "FILE", read_text)] = "",
     timeout: float,
 ) -> RegisteredInstance:
     """Register an instance of an HTTP service.

@@ -61,6 +61,7 @@ class InstanceStatus(Struct):
     subscriptions: tuple[microos.discovery.Subscription, ...]
     health: str
     zone: str
+    cluster: str
     stale: bool
 
 
@@ -193,7 +194,11 @@ async def contracts(
     from microos._endpoints.remote import remote
 
     listed = node.discovery.instances(service)
-    running = [each for each in listed if not each.is_registered]
+    if listed and all(each.cluster for each in listed):
+        raise RejectedError(
+            f"{service} is imported from cluster {listed[0].cluster!r}; use its contract file"
+        )
+    running = [each for each in listed if not (each.is_registered or each.cluster)]
     if listed and not running:
         raise RejectedError(f"{service} is a registered HTTP service, so it has no contract")
     selected = [each for each in running if version in (None, each.version)]

@@ -1,0 +1,166 @@
+"""Operations that export services and topics to other clusters, and import theirs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec import Meta, Struct
+
+from microos._base import limits
+from microos._base.security.access import ADMIN, EXPORT_PREFIX, EXPORT_SERVICE, EXPORT_TOPIC
+from microos._node.admin.output import Output, StderrNotice, if_empty, table
+from microos._node.admin.parameters import CliSyntax, read_text
+from microos._node.admin.registry import GROUPS, Arguments, operation
+from microos._node.internals import features_of
+from microos._peering.status import PeeringStatus
+from microos.errors import ConflictError, RejectedError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+
+GROUPS["peering"] = """Let clusters use each other's services and topics.
+
+    Run `export` in the cluster that provides them, and `add` in the one that uses them.
+    """
+
+Name = Annotated[str, Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
+_Names = Annotated[tuple[str, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
+Services = Annotated[_Names, CliSyntax("--service", "SERVICE")]
+Topics = Annotated[_Names, CliSyntax("--topic", "PATTERN")]
+
+
+class Export(Struct):
+    name: str
+    credential: str | None
+    """None if the export existed already, in which case it keeps its credential."""
+
+
+class PeeringChanged(Struct):
+    name: str
+
+
+def _require_something(arguments: Arguments) -> None:
+    if not (arguments.get("services") or arguments.get("topics")):
+        raise ValueError("name at least one --service or --topic")
+
+
+def _show_export(export: Any, _: Arguments) -> Output:
+    if export["credential"] is None:
+        return [StderrNotice(f"export {export['name']} updated; its credential stays the same")]
+    return [export["credential"]]
+
+
+@operation("peering.export", scope=ADMIN, check=_require_something, show=_show_export)
+async def export(
+    node: Node, name: Name, *, services: Services = (), topics: Topics = (), timeout: float
+) -> Export:
+    """Let another cluster use services and topics, and print its credential.
+
+    This creates the account NAME, which can do nothing else. Its credential is shown only once.
+    Running the command again replaces what is exported, and `microos account delete NAME` ends the
+    access.
+
+    Args:
+        services: Export this service's endpoints.
+        topics: Export the durable events of this topic or pattern.
+
+    Examples:
+        microos peering export eu --service rate --topic 'order.*' > eu.credential
+    """
+    from microos._peering.peerings import check_exportable
+
+    kernel = features_of(node).kernel
+    if kernel.keyring is None:
+        raise RejectedError(
+            "exporting requires a cluster secret; generate one with `microos keygen`, and set "
+            "MICROOS_SECRET on all nodes",
+            reason="no_secret",
+        )
+    check_exportable(kernel.settings, services, topics)
+    scopes = [EXPORT_SERVICE + each for each in services] + [EXPORT_TOPIC + each for each in topics]
+
+    accounts = node.auth.accounts
+    name = name.lower()
+    existing = next((each for each in accounts.list() if each.name == name), None)
+    if existing is None:
+        secret = await accounts.create(name, scopes=scopes, timeout=timeout)
+        return Export(name, f"{name}:{secret}")
+    if not any(each.startswith(EXPORT_PREFIX) for each in existing.scopes):
+        raise ConflictError(f"account {name!r} exists; choose another name", reason="exists")
+    await accounts.update(name, scopes=scopes, timeout=timeout)
+    return Export(name, None)
+
+
+@operation("peering.add", scope=ADMIN, check=_require_something, show="peering {name} added")
+async def add(
+    node: Node,
+    name: Name,
+    urls: Annotated[
+        tuple[str, ...],
+        Meta(min_length=1, max_length=limits.PEERING_URLS_MAX),
+        CliSyntax(metavar="URL"),
+    ],
+    *,
+    credential: Annotated[
+        str,
+        Meta(max_length=limits.ACCOUNT_STRING_LENGTH),
+        CliSyntax("--credential-file", "FILE", read_text),
+    ],
+    services: Services = (),
+    topics: Topics = (),
+    ca: Annotated[str, Meta(max_length=limits.MIB // 4), CliSyntax("--ca-file", "FILE", read_text)] = "",
+    allow_http: bool = False,
+    timeout: float,
+) -> PeeringChanged:
+    """Import services and topics from another cluster.
+
+    Each URL is that of the other cluster's HTTP API, without /api/v1, and must work now. Running
+    the command again replaces the peering, and continues copying events where it had stopped.
+
+    Args:
+        credential: What `microos peering export` printed in the other cluster.
+        services: Import this service.
+        topics: Copy the durable events of this topic or pattern.
+        ca: Trust these certificates, instead of the system's.
+        allow_http: Allow unencrypted connections beyond loopback.
+
+    Examples:
+        microos peering add us https://us.example.com --credential-file eu.credential --service rate
+    """
+    from microos._peering.state_machine import Peering
+
+    distinct_services = tuple(dict.fromkeys(services))
+    peering = Peering(name, urls, credential, distinct_services, topics, ca)
+    await features_of(node).peering.add(peering, timeout, allow_http=allow_http)
+    return PeeringChanged(name)
+
+
+@operation(
+    "peering.remove",
+    scope=ADMIN,
+    not_found=if_empty("there is no peering {name!r}"),
+    confirm="no more calls will go to {name}, and its events will no longer be copied",
+    show="peering {name} removed",
+)
+async def remove(node: Node, name: Name, *, timeout: float) -> PeeringChanged | None:
+    """Stop importing from another cluster."""
+    existed = await features_of(node).peering.remove(name, timeout)
+    return PeeringChanged(name) if existed else None
+
+
+@operation(
+    "peering.list",
+    scope="microos:service:read",
+    http="GET /peerings",
+    show=table(
+        "name state latency lag services topics problem",
+        latency=lambda row: None if row["latency"] is None else f"{row['latency'] * 1000:.0f} ms",
+        lag=lambda row: None if row["lag"] is None else f"{row['lag']:.0f} s",
+    ),
+)
+async def list_peerings(node: Node, *, timeout: float) -> list[PeeringStatus]:
+    """Show the state, latency and lag of each peering.
+
+    `microos account list` shows what this cluster exports.
+    """
+    return await features_of(node).peering.statuses(timeout / 2)

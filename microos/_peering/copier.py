@@ -1,0 +1,130 @@
+"""Copies another cluster's events into our log, exactly once and in their order.
+
+The offset is committed together with the copies, and only if it hasn't moved since we read it
+(`CopyEvents`). So neither a crash nor two members that copy at the same time can lose or repeat an
+event, and no election is needed. A copy names its peering, and is never exported again.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from microos._base.codec import Decoder, encode
+from microos._base.telemetry.log_record import log_event
+from microos._kernel.consensus.batches import in_batches
+from microos._kernel.kernel import Kernel
+from microos._peering.messages import EVENTS_WAIT, EventBatch, EventsRequest
+from microos._peering.remote import RemoteCluster
+from microos._peering.state_machine import Peering
+from microos.errors import ConflictError, MicroosError, RemoteProtocolError
+from microos.event._log.state_machine import CopyEvents, CopyOffset
+from microos.event._parts import EventParts
+from microos.event._record import SPAN_HEADERS_AT, EventRecord, effective_id, is_redelivery
+from microos.event._topic import matches_any
+from microos.event._writer import check_foreign
+
+REQUEST_TIMEOUT = EVENTS_WAIT + 10.0
+RETRY_DELAY = 1.0
+
+LINGER = 0.05
+"""Seconds between requests once we have caught up, so that each commit gathers several events."""
+
+_decode_batch: Decoder[EventBatch] = Decoder(EventBatch)
+
+
+class EventCopier:
+    """Pulls the topics of one peering. It runs on a member that holds the log."""
+
+    def __init__(
+        self, kernel: Kernel, events: EventParts, peering: Peering, remote: RemoteCluster
+    ) -> None:
+        assert events.log is not None
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._log = events.log
+        self._writer = events.writer
+        self._peering = peering
+        self._remote = remote
+
+        self.is_active = False
+        """Whether it is this member's turn to copy."""
+        self.problem = ""
+        """Why the last attempt to copy has failed, or an empty string."""
+        self._complete_at = self._clock.now()
+        """When we last had all events."""
+        self._is_behind = True
+
+    @property
+    def lag(self) -> float:
+        """The seconds for which events may have been waiting to be copied."""
+        waited = self._clock.now() - self._complete_at
+        # A request that waits for events isn't lag, until its response is overdue.
+        return waited if self._is_behind else max(0.0, waited - 2 * EVENTS_WAIT)
+
+    async def run(self) -> None:
+        while True:
+            if not self.is_active:
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                self._complete_at = self._clock.now()  # The lag only counts from our turn on.
+                continue
+            try:
+                await self._copy_batch()
+                self.problem = ""
+                delay = 0.0 if self._is_behind else LINGER
+            except ConflictError:
+                delay = RETRY_DELAY  # Another member is still copying, or our replica is behind.
+            except MicroosError as error:
+                self._report(error)
+                delay = RETRY_DELAY
+            await self._clock.sleep_until(self._clock.now() + delay)
+
+    def _report(self, error: MicroosError) -> None:
+        if not self.problem:
+            emit = self._kernel.telemetry.emit
+            name = self._peering.name
+            log_event(emit, "warning", "peering.copy_failing", peering=name, problem=str(error))
+        self.problem = str(error)
+        self._is_behind = True
+
+    async def _copy_batch(self) -> None:
+        name = self._peering.name
+        offset = self._log.state_machine.copy_offset(name)
+        request = encode(EventsRequest(self._peering.topics, offset))
+        connection = await self._remote.connect()
+        response = await self._remote.post(connection, "events", request, REQUEST_TIMEOUT)
+        with self._remote.decoding():
+            batch = _decode_batch(response)
+            copies = [(position, self._copy_of(each, position)) for position, each in batch.events]
+
+        lost_at = self._clock.wall() if batch.has_gap else offset.lost_at
+        last = CopyOffset(batch.offset.cluster_id, batch.offset.position, lost_at)
+        for part in in_batches(copies, lambda copy: (copy[1],)):
+            position, _ = part[-1]
+            reached = last if part[-1] is copies[-1] else replace(last, position=position)
+            records = tuple([record for _, record in part])
+            await self._writer.append_copies(CopyEvents(name, offset, reached, records))
+            offset = reached
+        if offset != last:  # Only other topics have had events.
+            await self._writer.append_copies(CopyEvents(name, offset, last, ()))
+
+        if batch.has_gap:
+            log_event(self._kernel.telemetry.emit, "error", "peering.events_lost", peering=name)
+        self._is_behind = last.position < batch.end
+        if not self._is_behind:
+            self._complete_at = self._clock.now()
+
+    def _copy_of(self, record: EventRecord, position: int) -> bytes:
+        """Return the encoded copy of an event, or raise `RemoteProtocolError` if it isn't valid."""
+        if not matches_any(self._peering.topics, record.topic) or is_redelivery(record):
+            raise RemoteProtocolError(f"we didn't ask for this event on topic {record.topic!r}")
+        check_foreign(record)
+        name = self._peering.name
+        copy = replace(
+            record,
+            # Handlers detect redeliveries by the ID, and two clusters may well use the same one.
+            id=f"{name}/{effective_id(record, position)}",
+            time=min(record.time, int(self._clock.wall() * 1e6)),
+            span=record.span[:SPAN_HEADERS_AT],
+            cluster=name,
+        )
+        return encode(copy)

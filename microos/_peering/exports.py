@@ -1,0 +1,264 @@
+"""Serves another cluster's requests, within the scopes of its account.
+
+This needs no web framework, so that the simulator can run it. `http/_peering.py` adapts it to ASGI.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from http import HTTPStatus
+
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._base.security.access import EXPORT_SERVICE, EXPORT_TOPIC, Identity, acting_as
+from microos._base.telemetry.log_record import log_event
+from microos._base.types import INDEX_BITS
+from microos._kernel.kernel import Kernel
+from microos._kernel.membership.health import HEALTH
+from microos._peering.messages import (
+    EVENTS_WAIT,
+    CallRequest,
+    CallResult,
+    Catalog,
+    CatalogRequest,
+    EventBatch,
+    EventsRequest,
+    ExportedService,
+)
+from microos._peering.peerings import check_exportable
+from microos.auth._driver import AuthDriver
+from microos.discovery._catalog import ServiceCatalog
+from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
+from microos.errors import (
+    MicroosError,
+    NoMemberError,
+    NoQuorumError,
+    OverloadedError,
+    RejectedError,
+    UnauthorizedError,
+    UnavailableError,
+    _causes,
+)
+from microos.event._log.chunk import EventFilter
+from microos.event._log.state_machine import CopyOffset
+from microos.event._parts import EventParts
+from microos.event._record import SPAN_HEADERS_AT, decode_record, is_redelivery
+from microos.event._topic import matches_any
+from microos.router._middleware import EncodedContract
+from microos.router._routing import Routing
+from microos.rpc.failure import error_to_frame
+from microos.rpc.messages import APPLICATION, COMMAND, JSON
+
+_decode_catalog: Decoder[CatalogRequest] = Decoder(CatalogRequest)
+_decode_call: Decoder[CallRequest] = Decoder(CallRequest)
+_decode_events: Decoder[EventsRequest] = Decoder(EventsRequest)
+
+
+class Exports:
+    """Responds to the requests in `messages.py`, in the node's thread."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        auth: AuthDriver,
+        catalog: ServiceCatalog,
+        routing: Routing,
+        events: EventParts,
+    ) -> None:
+        self._kernel = kernel
+        self._auth = auth
+        self._catalog = catalog
+        self._routing = routing
+        self._events = events
+        self._in_flight: Counter[str] = Counter()
+        """The number of requests that each account has in progress."""
+
+    def identify(self, authorization: str) -> Identity | None:
+        """Return the identity for an `Authorization` header, if it is valid. Thread-safe."""
+        scheme, _, encoded = authorization.partition(" ")
+        with suppress(ValueError):
+            name, _, secret = b64decode(encoded, validate=True).decode().partition(":")
+            if scheme.lower() == "basic":
+                return self._auth.peers.authenticate(name, secret)
+        return None
+
+    async def respond(self, action: str, authorization: str, body: bytes) -> tuple[int, bytes]:
+        """Return the status and the body of the response. Cancelling this cancels a call."""
+        try:
+            peer = await self._authenticate(authorization)
+            if self._in_flight[peer.name] >= limits.PEERING_REQUESTS_MAX:
+                raise OverloadedError("this credential has too many requests in progress")
+            self._in_flight[peer.name] += 1
+            try:
+                return HTTPStatus.OK, await self._serve(peer, action, body)
+            finally:
+                self._in_flight -= Counter([peer.name])  # This also removes an entry of zero.
+        except MicroosError as error:
+            return refusal(error)
+
+    async def _authenticate(self, authorization: str) -> Identity:
+        peer = self.identify(authorization)
+        if peer is None:
+            # The account may just have been created on another node.
+            is_current = await self._auth.log.catch_up()
+            peer = self.identify(authorization)
+            if peer is None and not (is_current or self._kernel.readiness.has_state.is_set()):
+                raise NoQuorumError("this node can't check credentials yet")
+        if peer is None:
+            log_event(self._kernel.telemetry.emit, "warning", "peering.wrong_credential")
+            raise UnauthorizedError(
+                "the credential is wrong, or its account was deleted or disabled; get one with "
+                "`microos peering export`",
+                reason="unauthenticated",
+            )
+        return peer
+
+    async def _serve(self, peer: Identity, action: str, body: bytes) -> bytes:
+        if action == "call":
+            return await self._serve_call(peer, _decode_call(body))
+        if action == "catalog":
+            return encode(self._describe(peer, _decode_catalog(body)))
+        if action == "events":
+            return encode(await self._read_events(peer, _decode_events(body)))
+        raise RejectedError("there is no such action", reason="unknown_endpoint")
+
+    # Services.
+
+    def _describe(self, peer: Identity, request: CatalogRequest) -> Catalog:
+        names = [each for each in request.services if self._is_service_exported(peer, each)]
+        services = {name: self._describe_service(name) for name in names}
+        topics = [each for each in request.topics if self._is_topic_exported(peer, each)]
+        return Catalog(self._kernel.local.cluster_id.hex(), services, tuple(topics))
+
+    def _is_service_exported(self, peer: Identity, service: str) -> bool:
+        return EXPORT_SERVICE + service in peer.scopes and self._may_export(services=[service])
+
+    def _may_export(self, services: Iterable[str] = (), topics: Iterable[str] = ()) -> bool:
+        # `microos peering export` has checked this, but `microos account update` can add any scope.
+        try:
+            check_exportable(self._kernel.settings, services, topics)
+        except ValueError:
+            return False
+        return True
+
+    def _describe_service(self, name: str) -> ExportedService:
+        """Summarize our own instances. Imported ones don't count, so no call crosses twice."""
+        instances = [each for each in self._catalog.own_instances(name) if each.endpoints]
+        announced = self._catalog.options(name)
+        endpoints: dict[str, EndpointOptions] = {}
+        for instance in instances:
+            for function in instance.endpoints:
+                options = announced.get(instance.node, {}).get(function, DEFAULT_OPTIONS)
+                others = endpoints.get(function, options)
+                endpoints[function] = EndpointOptions(
+                    idempotent=options.idempotent and others.idempotent,
+                    timeout=max(options.timeout or 0.0, others.timeout or 0.0) or None,
+                )
+        health = min([each.health for each in instances], key=HEALTH.index, default="critical")
+        return ExportedService(health, endpoints)
+
+    async def _serve_call(self, peer: Identity, request: CallRequest) -> bytes:
+        service, _, _ = request.endpoint.rpartition(".")
+        if not self._is_service_exported(peer, service):
+            raise UnauthorizedError(f"service {service!r} is not exported to this credential")
+        try:
+            self._require_endpoint(request)
+            return encode(await self._call(peer, request))
+        except MicroosError as error:
+            for each in _causes(error):
+                each.facts.pop("traceback", None)  # Our source code is none of their business.
+            return encode(error_to_frame(1, error, None))
+
+    def _require_endpoint(self, request: CallRequest) -> None:
+        """Reject an internal or made-up endpoint, before the router keeps any state for it."""
+        service, _, function = request.endpoint.rpartition(".")
+        instances = self._catalog.own_instances(service)
+        if not instances:
+            message = f"service {service!r} has no live instances in the other cluster"
+            raise NoMemberError(message, reason="none_usable")
+        if not any(function in each.endpoints for each in instances):
+            message = f"service {service!r} has no endpoint {function!r} in the other cluster"
+            raise RejectedError(message, reason="unknown_endpoint")
+        if request.is_repeatable:
+            if not self._describe_service(service).endpoints[function].idempotent:
+                message = f"{request.endpoint} is not idempotent in the other cluster"
+                raise UnavailableError(message, reason="not_idempotent")
+
+    async def _call(self, peer: Identity, request: CallRequest) -> CallResult:
+        # `COMMAND` keeps the call from getting the rights of this process's own service.
+        flags = APPLICATION | COMMAND | (JSON if request.is_json else 0)
+        contract = EncodedContract(request.endpoint, request.is_repeatable, None, flags, raises=())
+        recorder = self._kernel.telemetry.recorder
+        span = recorder.handler("microos.peering", request.span, request.metadata, None)
+        with span, acting_as(peer):
+            body, metadata = await self._routing.relay(
+                contract, request.body, request.timeout, request.metadata
+            )
+        return CallResult(body, dict(metadata))
+
+    # Events.
+
+    def _is_topic_exported(self, peer: Identity, pattern: str) -> bool:
+        scopes = [each for each in peer.scopes if each.startswith(EXPORT_TOPIC)]
+        exported = [each.removeprefix(EXPORT_TOPIC) for each in scopes]
+        is_covered = pattern in exported if "*" in pattern else matches_any(exported, pattern)
+        return is_covered and self._may_export(topics=[pattern])
+
+    async def _read_events(self, peer: Identity, request: EventsRequest) -> EventBatch:
+        # Leaving a topic out instead would move the offset past its events, and so lose them.
+        for pattern in request.topics:
+            if not self._is_topic_exported(peer, pattern):
+                raise UnauthorizedError(f"topic {pattern!r} is not exported to this credential")
+        cluster_id = self._kernel.local.cluster_id.hex()
+        after = self._position_of(request.after, cluster_id)
+        until = self._kernel.runtime.clock.now() + EVENTS_WAIT
+        page = await self._events.store.read(after, EventFilter(request.topics), until=until)
+        end = await self._events.store.end()
+
+        events = []
+        for stored in page.events:
+            record = decode_record(stored.record)
+            if not (record.cluster or is_redelivery(record)):
+                # The trace's baggage stays at home.
+                without_baggage = replace(record, span=record.span[:SPAN_HEADERS_AT])
+                events.append((stored.position, without_baggage))
+        self._authorize_topics(peer, {record.topic for _, record in events})
+
+        has_gap = after > 0 and (after < page.expired or page.evicted > 0)
+        return EventBatch(tuple(events), CopyOffset(cluster_id, page.position), end, has_gap)
+
+    def _position_of(self, offset: CopyOffset, cluster_id: str) -> int:
+        """Return the position that an offset stands for in this cluster's log."""
+        group = self._kernel.log.group
+        if group is None or not cluster_id:
+            raise NoQuorumError("this node hasn't joined its cluster")
+        if offset.cluster_id == cluster_id:
+            return offset.position
+        # A cluster that was restored from the other one's backup continues its positions, in a
+        # later epoch. Any other cluster has only new events.
+        is_restored = group.state_machines.epoch > offset.position >> INDEX_BITS
+        return offset.position if is_restored else 0
+
+    def _authorize_topics(self, peer: Identity, topics: Iterable[str]) -> None:
+        # The export may have ended while the request was waiting for events.
+        if not self._auth.peers.is_current(peer):
+            raise UnauthorizedError("the export has changed")
+        for topic in sorted(topics):
+            # The export allows this, unless a rule denies it.
+            self._kernel.access.check(f"event.read/{topic}", "", peer, public=True)
+
+
+def refusal(error: MicroosError) -> tuple[int, bytes]:
+    """Return the response to a request that has had no effect."""
+    status = HTTPStatus.SERVICE_UNAVAILABLE
+    if isinstance(error, UnauthorizedError):
+        is_unknown = error.reason == "unauthenticated"
+        status = HTTPStatus.UNAUTHORIZED if is_unknown else HTTPStatus.FORBIDDEN
+    elif not isinstance(error, UnavailableError):
+        status = HTTPStatus.BAD_REQUEST
+    return status, encode(error_to_frame(1, error, None))

@@ -1,0 +1,302 @@
+"""A node's part in peering: it stores the peerings, and runs those that fall to it.
+
+Rendezvous hashing gives each peering to `FORWARDERS` of the members that hold the log. They all
+forward calls, and the first of them also copies the events. Members may briefly disagree on who
+that is, which is harmless.
+
+Most clusters have no peering, so the other modules are imported on first use.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+import trio
+
+from microos._base.codec import Decoder, encode
+from microos._base.security.access import RESERVED_PREFIXES
+from microos._base.types import is_loopback_host
+from microos._kernel.calls.broadcast import call_all
+from microos._kernel.calls.incoming import IncomingCall
+from microos._kernel.kernel import Kernel
+from microos._peering.state_machine import AddPeering, Peering, PeeringStateMachine, RemovePeering
+from microos._peering.status import PeeringStatus
+from microos.auth._driver import AuthDriver
+from microos.discovery._catalog import ServiceCatalog
+from microos.discovery._registration import check_name
+from microos.discovery._registry import rank_nodes
+from microos.errors import MicroosError, RejectedError, UnavailableError
+from microos.event._parts import EventParts
+from microos.event._topic import check_patterns, is_broker_topic
+from microos.router._encoded_call import FORWARD, ForwardedCall
+from microos.router._routing import Routing
+from microos.rpc.messages import HandlerResponse
+from microos.settings import Settings
+
+if TYPE_CHECKING:
+    from microos._peering.copier import EventCopier
+    from microos._peering.exports import Exports
+    from microos._peering.importer import ServiceImporter
+
+STATUS = "microos.peering.status"
+
+FORWARDERS = 3
+
+_decode_forwarded: Decoder[ForwardedCall] = Decoder(ForwardedCall)
+
+
+class _MemberReport(msgspec.Struct, frozen=True, array_like=True):
+    is_connected: bool
+    problem: str
+    latency: float
+    lag: float | None
+    lost_at: float
+
+
+@dataclass
+class _Duty:
+    """A peering that this member runs."""
+
+    peering: Peering
+    importer: ServiceImporter
+    copier: EventCopier
+    scope: trio.CancelScope
+
+
+class Peerings:
+    """The peerings of this cluster. Use it only in the node's thread."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        auth: AuthDriver,
+        catalog: ServiceCatalog,
+        routing: Routing,
+        events: EventParts,
+    ) -> None:
+        self._kernel = kernel
+        self._auth = auth
+        self._catalog = catalog
+        self._routing = routing
+        self._events = events
+        self._duties: dict[str, _Duty] = {}
+        self._is_running = False
+
+        self.state_machine = PeeringStateMachine()
+        kernel.state_machines.register(self.state_machine, lambda event: self._assign())
+        kernel.state_machines.keep_last_known(self.state_machine)
+        kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
+        if not kernel.local.never_holds_log:
+            kernel.calls.serve(FORWARD, self._forward)
+            kernel.calls.serve(STATUS, self._report)
+            kernel.members.on_change(self._assign)
+            kernel.shutdown.leases.stopping.on_reached(self._assign)
+            kernel.tasks.on_start(self._start)
+
+    @cached_property
+    def exports(self) -> Exports:
+        """Serves the requests of other clusters."""
+        from microos._peering.exports import Exports
+
+        return Exports(self._kernel, self._auth, self._catalog, self._routing, self._events)
+
+    # Administration.
+
+    async def add(self, peering: Peering, timeout: float, *, allow_http: bool) -> None:
+        """Try each of a peering's URLs, and then store it."""
+        clock = self._kernel.runtime.clock
+        deadline = clock.now() + timeout
+        _check_peering(self._kernel.settings, peering, allow_http=allow_http)
+        for url in peering.urls:
+            with clock.timeout_at(deadline - timeout / 4) as scope:
+                await self._try(msgspec.structs.replace(peering, urls=(url,)))
+            if scope.cancelled_caught:
+                raise UnavailableError(f"{url} didn't respond in time; check it, and try again")
+        command = AddPeering(peering, self._auth.log.audit_context())
+        await self._kernel.log.execute(PeeringStateMachine, command, timeout=deadline - clock.now())
+
+    async def _try(self, peering: Peering) -> None:
+        from microos._peering.remote import RemoteCluster
+
+        remote = RemoteCluster(self._kernel.runtime, peering)
+        try:
+            catalog, _ = await remote.catalog()
+        except MicroosError as error:
+            raise RejectedError(f"the peering was not added: {error}") from None
+        finally:
+            remote.close()
+        if catalog.cluster_id == self._kernel.local.cluster_id.hex():
+            raise RejectedError(f"{peering.urls[0]} leads to this cluster; use the other one's URL")
+        if missing := remote.missing_exports(catalog):
+            raise RejectedError(missing)
+
+    async def remove(self, name: str, timeout: float) -> bool:
+        """Remove a peering, and return whether it existed. The offset of its events stays."""
+        command = RemovePeering(name, self._auth.log.audit_context())
+        return await self._kernel.log.execute(PeeringStateMachine, command, timeout=timeout)
+
+    async def statuses(self, timeout: float) -> list[PeeringStatus]:
+        """Ask the members how each peering is doing. Without any peering, this sends nothing."""
+        peerings = sorted(self.state_machine.peerings.items())
+        if not peerings:
+            return []
+        kernel = self._kernel
+        nodes = kernel.members.adverts.with_log()
+        reports, _ = await call_all(
+            kernel, STATUS, b"", dict[str, _MemberReport], timeout, nodes=nodes
+        )
+        by_member = [reports[member] for member in sorted(reports)]
+        return [
+            _summarize(peering, [each[name] for each in by_member if name in each])
+            for name, peering in peerings
+        ]
+
+    async def _report(self, call: IncomingCall) -> bytes:
+        assert self._events.log is not None
+        reports = {}
+        for name, duty in self._duties.items():
+            is_copying = duty.copier.is_active
+            reports[name] = _MemberReport(
+                duty.importer.is_connected,
+                duty.importer.problem or (duty.copier.problem if is_copying else ""),
+                duty.importer.latency,
+                lag=duty.copier.lag if is_copying else None,
+                lost_at=self._events.log.state_machine.copy_offset(name).lost_at,
+            )
+        return encode(reports)
+
+    # Running the peerings.
+
+    async def _start(self) -> None:
+        self._is_running = True
+        self._assign()
+
+    def _assign(self) -> None:
+        """Start and stop this member's duties, after the peerings or the members have changed."""
+        peerings = self.state_machine.peerings
+        if not (self._is_running and (peerings or self._duties)):
+            return
+        me = self._kernel.node_id
+        is_stopping = self._kernel.shutdown.leases.stopping.is_reached
+        members = [] if is_stopping else self._kernel.members.adverts.with_log()
+
+        for name in sorted({*peerings, *self._duties}):
+            forwarders = rank_nodes(("peering", name), members)[:FORWARDERS]
+            wanted = peerings.get(name) if me in forwarders else None
+            if name in self._duties and self._duties[name].peering != wanted:
+                self._duties.pop(name).scope.cancel()
+            if wanted is not None and name not in self._duties:
+                self._duties[name] = self._begin(wanted, rank=forwarders.index(me))
+            if wanted is not None:
+                self._duties[name].copier.is_active = bool(wanted.topics) and me == forwarders[0]
+
+    def _begin(self, peering: Peering, rank: int) -> _Duty:
+        from microos._peering.copier import EventCopier
+        from microos._peering.importer import ServiceImporter
+        from microos._peering.remote import RemoteCluster
+
+        kernel = self._kernel
+        remote = RemoteCluster(kernel.runtime, peering, first_url=rank)
+        importer = ServiceImporter(kernel, self._catalog, peering, remote)
+        copier = EventCopier(kernel, self._events, peering, remote)
+        scope = trio.CancelScope()
+
+        async def run() -> None:
+            with closing(remote), scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(importer.run)
+                    nursery.start_soon(copier.run)
+            if peering.name not in self._duties:  # A successor replaces the announcement itself.
+                self._catalog.publish_imported(peering.name, ())
+
+        kernel.tasks.spawn(run)
+        return _Duty(peering, importer, copier, scope)
+
+    async def _forward(self, call: IncomingCall) -> HandlerResponse:
+        forwarded = _decode_forwarded(call.body)
+        duty = self._duties.get(forwarded.cluster)
+        service, _, _ = forwarded.endpoint.rpartition(".")
+        if duty is None or service not in duty.peering.services:
+            raise UnavailableError(
+                f"{forwarded.endpoint} was not sent, because this member no longer imports it from "
+                f"{forwarded.cluster!r}; retry the call",
+                reason="connection_lost",
+            )
+        # The other cluster doesn't learn who is calling, so it is up to us to apply our rules.
+        access = self._kernel.access
+        if access.mode != "off" or not access.is_known:
+            await access.admit(
+                forwarded.endpoint,
+                call.source,
+                call.token,
+                scope=None,
+                public=False,
+                sender=call.caller,
+            )
+        return await duty.importer.forward(forwarded.endpoint, forwarded.body, call)
+
+
+def _summarize(peering: Peering, reports: list[_MemberReport]) -> PeeringStatus:
+    latencies = [each.latency for each in reports if each.is_connected]
+    problem = next((each.problem for each in reports if each.problem), "")
+    state: Literal["connected", "degraded", "down"] = "degraded" if problem else "connected"
+    if not latencies:
+        state = "down"
+        problem = problem or "no member has connected yet"
+    return PeeringStatus(
+        peering.name,
+        peering.urls,
+        peering.services,
+        peering.topics,
+        state,
+        problem,
+        latency=min(latencies, default=None),
+        lag=min([each.lag for each in reports if each.lag is not None], default=None),
+        lost_at=max([each.lost_at for each in reports], default=0.0) or None,
+    )
+
+
+def check_exportable(settings: Settings, services: Iterable[str], topics: Iterable[str]) -> None:
+    """Raise `ValueError` unless these services and topic patterns may cross between clusters."""
+    for service in services:
+        check_name("a service name", service)
+        if f"{service}.".startswith((*RESERVED_PREFIXES, "db.")):
+            raise ValueError(f"service {service!r} belongs to microos, and can't be shared")
+    for pattern in topics:
+        check_patterns([pattern])
+        if not is_broker_topic(pattern) or pattern.startswith(RESERVED_PREFIXES):
+            raise ValueError(f"platform topics and dead letters can't be shared, got {pattern!r}")
+        if settings.event.backend:
+            raise ValueError(
+                "this cluster's topics are in Kafka (event.backend), so copy them with Kafka's own "
+                "tools, such as MirrorMaker"
+            )
+
+
+def _check_peering(settings: Settings, peering: Peering, *, allow_http: bool) -> None:
+    from microos._kernel.net.http_client import check_ca, parse_url
+
+    if not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,62}", peering.name):
+        raise ValueError(f"expected a short lowercase name such as 'us', got {peering.name!r}")
+    if peering.name == settings.cluster:
+        raise ValueError(f"{peering.name!r} is this cluster's own label; choose another name")
+    if not re.fullmatch(r"[\w.@-]+:[\w-]+", peering.credential, re.ASCII):
+        raise ValueError("the credential is malformed; use what `microos peering export` printed")
+    check_exportable(settings, peering.services, peering.topics)
+    if peering.ca:
+        check_ca(peering.ca)
+    for url in peering.urls:
+        target = parse_url(url)
+        if "?" in url:
+            raise ValueError(f"expected a URL without a query, got {url!r}")
+        if not (target.is_tls or allow_http or is_loopback_host(target.host)):
+            raise ValueError(
+                f"{url} would send the credential and all data unencrypted; use https, or pass "
+                "--allow-http if the network is private"
+            )

@@ -1,0 +1,162 @@
+"""Sends requests to another cluster, and says in each error whether the request may have run."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+
+from microos._base import limits
+from microos._base.codec import Decoder, encode
+from microos._kernel.net.http_client import (
+    HttpClient,
+    HttpConnectError,
+    HttpConnection,
+    HttpRequestError,
+    HttpResponse,
+)
+from microos._kernel.runtime import Runtime
+from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, Catalog, CatalogRequest
+from microos._peering.state_machine import Peering
+from microos.errors import LimitError, RemoteProtocolError, UnavailableError, UncertainError
+from microos.rpc.messages import FailureFrame
+
+CONNECT_TIMEOUT = 2.0
+"""Seconds for the handshakes of TCP and TLS, which take up to three round trips."""
+
+CATALOG_TIMEOUT = 2.0
+CATALOG_MAX = 64 * limits.KIB
+"""This limits what the other cluster can make us gossip."""
+
+MESSAGE_LENGTH = 500
+"""How many characters of the other cluster's explanations we pass on."""
+
+_decode_catalog: Decoder[Catalog] = Decoder(Catalog)
+_decode_failure: Decoder[FailureFrame] = Decoder(FailureFrame)
+
+
+class RemoteCluster:
+    """The connections to the URLs of one peering. No request is ever sent twice.
+
+    Args:
+        first_url: Selects the URL to begin with, so that members use different ones.
+    """
+
+    def __init__(self, runtime: Runtime, peering: Peering, first_url: int = 0) -> None:
+        self._clock = runtime.clock
+        self._peering = peering
+        self._http = HttpClient(runtime, ca=peering.ca)
+        self.close = self._http.close
+        self._url = first_url % len(peering.urls)
+        """The index of the URL in use. It only changes when that URL fails."""
+        self._headers = {
+            "authorization": "Basic " + b64encode(peering.credential.encode()).decode(),
+            "content-type": MEDIA_TYPE,
+        }
+
+    async def catalog(self) -> tuple[Catalog, float]:
+        """Return the exports that we import, and the seconds that the round trip took."""
+        request = encode(CatalogRequest(self._peering.services, self._peering.topics))
+        try:
+            connection = await self.connect()
+            sent_at = self._clock.now()
+            body = await self.post(connection, "catalog", request, CATALOG_TIMEOUT, CATALOG_MAX)
+            with self.decoding():
+                return _decode_catalog(body), self._clock.now() - sent_at
+        except (UnavailableError, UncertainError):
+            self._url = (self._url + 1) % len(self._peering.urls)
+            raise
+
+    def missing_exports(self, catalog: Catalog) -> str:
+        """Return a message about what we import although it isn't exported, or an empty string."""
+        peering = self._peering
+        missing = [f"service {each!r}" for each in peering.services if each not in catalog.services]
+        missing += [f"topic {each!r}" for each in peering.topics if each not in catalog.topics]
+        if not missing:
+            return ""
+        return (
+            f"cluster {peering.name!r} doesn't export {', '.join(missing)} to this credential; "
+            "add that to its `microos peering export`"
+        )
+
+    async def connect(self) -> HttpConnection:
+        """Return a connection to pass to `post`, or raise `UnavailableError` if no URL accepts."""
+        urls = self._peering.urls
+        first = self._url
+        problems = []
+        for index in range(first, first + len(urls)):
+            try:
+                connection = await self._http.connect(urls[index % len(urls)], CONNECT_TIMEOUT)
+            except HttpConnectError as error:
+                problems.append(str(error))
+            else:
+                self._url = index % len(urls)
+                return connection
+        advice = "check the URL and the network"
+        if any("certificate" in each for each in problems):
+            advice = "check the URL's host name, or pass the issuer's certificate with --ca-file"
+        raise UnavailableError(
+            f"cluster {self._peering.name!r}: {'; '.join(problems)}; {advice}",
+            reason="connection_lost",
+        )
+
+    async def post(
+        self,
+        connection: HttpConnection,
+        action: str,
+        body: bytes,
+        timeout: float,
+        size_max: int = BODY_MAX,
+    ) -> bytes:
+        """Send a request and return the response's body. Cancelling this closes the connection.
+
+        Raises:
+            UnavailableError, LimitError: If the request was refused.
+            UncertainError: If it may have been executed.
+        """
+        name = self._peering.name
+        path = f"{connection.target.path.rstrip('/')}{PATH}/{action}"
+        with self._clock.timeout_at(self._clock.now() + timeout):
+            try:
+                response = await self._http.post(connection, path, self._headers, body, size_max)
+            except HttpRequestError as error:
+                message = f"cluster {name!r}: {error}"
+                raise UncertainError(message, reason="connection_lost") from None
+            return self._body_of(response, connection.target.authority)
+        raise UncertainError(f"cluster {name!r} didn't respond within {timeout:.3g} s")
+
+    def _body_of(self, response: HttpResponse, host: str) -> bytes:
+        name = self._peering.name
+        status = response.status
+        if response.media_type == MEDIA_TYPE and status == HTTPStatus.OK:
+            return response.body
+        if response.media_type == MEDIA_TYPE:
+            with self.decoding():
+                message = _decode_failure(response.body).message[:MESSAGE_LENGTH]
+            raise UnavailableError(
+                f"cluster {name!r} refused the request: {message!r}", reason="connection_lost"
+            )
+
+        problem = f"cluster {name!r}: {host} responded with status {status}"
+        if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            raise LimitError(f"{problem}; raise its proxy's limit on the size of requests")
+        if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            # A proxy says this too if it has lost the response of a request that was executed.
+            raise UncertainError(f"{problem}; check its proxy and nodes", reason="connection_lost")
+        problem += ", but not as the HTTP API of microos would; check the URL and its path"
+        if status >= HTTPStatus.MULTIPLE_CHOICES:
+            raise UnavailableError(problem, reason="connection_lost")
+        raise UncertainError(problem, reason="connection_lost")
+
+    @contextmanager
+    def decoding(self) -> Iterator[None]:
+        """Turn the error about a malformed response into an `UncertainError`."""
+        try:
+            yield
+        except RemoteProtocolError as error:
+            problem = str(error)[:MESSAGE_LENGTH]
+            raise UncertainError(
+                f"cluster {self._peering.name!r} sent an invalid response: {problem!r}",
+                reason="connection_lost",
+            ) from None

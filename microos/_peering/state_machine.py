@@ -1,0 +1,104 @@
+"""State machine 16: what this cluster imports from others. Exports are accounts."""
+
+import msgspec
+
+from microos._base import limits
+from microos._base.security.access import AuditContext
+from microos._base.security.audit import AuditSnapshot, AuditTrail
+from microos._base.types import SessionId, pack_position
+from microos.errors import LimitError
+from microos.raft.entry import CommandStamp
+from microos.raft.state_machine import TypedStateMachine
+
+NUMBER = 16
+
+
+class Peering(msgspec.Struct, frozen=True, array_like=True):
+    """How to reach another cluster, and what to import from it."""
+
+    name: str
+    urls: tuple[str, ...]
+    credential: str
+    """`ACCOUNT:SECRET`. It must never be shown or logged."""
+    services: tuple[str, ...]
+    topics: tuple[str, ...]
+    ca: str = ""
+    """The certificates to trust, in PEM format, or an empty string for the system's."""
+
+    def __repr__(self) -> str:
+        return f"<Peering {self.name}>"
+
+
+class AddPeering(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Adds a peering, or replaces the one with the same name."""
+
+    peering: Peering
+    context: AuditContext
+
+
+class RemovePeering(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    name: str
+    context: AuditContext
+
+
+class PeeringsChanged(msgspec.Struct, frozen=True):
+    """A peering was added, replaced or removed."""
+
+
+class _PeeringsState(msgspec.Struct, frozen=True, array_like=True):
+    peerings: tuple[Peering, ...] = ()
+    audit: AuditSnapshot | None = None
+
+
+class PeeringStateMachine(TypedStateMachine[AddPeering | RemovePeering, bool, _PeeringsState]):
+    """The peerings. A command's result says whether one with that name existed before."""
+
+    number = NUMBER
+    name = "peerings"
+
+    def __init__(self) -> None:
+        self.load(_PeeringsState())
+
+    def load(self, state: _PeeringsState) -> None:
+        self.peerings = {each.name: each for each in state.peerings}
+        self.audit = AuditTrail(limits.PEERING_AUDIT_RECORDS, state.audit)
+
+    def dump(self) -> _PeeringsState:
+        return _PeeringsState(tuple(self.peerings.values()), self.audit.snapshot())
+
+    def check(self) -> None:
+        assert len(self.peerings) <= limits.PEERINGS_MAX
+        self.audit.check()
+
+    def execute(
+        self,
+        command: AddPeering | RemovePeering,
+        session: SessionId,
+        stamp: CommandStamp,
+        events: list[object],
+    ) -> bool:
+        position = pack_position(stamp.epoch, stamp.index)
+        if isinstance(command, AddPeering):
+            new = command.peering
+            self._require_room(new)
+            existed = new.name in self.peerings
+            self.peerings[new.name] = new
+            details = " ".join([*new.urls, *new.services, *new.topics])
+            self.audit.append(command.context.record(position, "add peering", new.name, details))
+        else:
+            existed = self.peerings.pop(command.name, None) is not None
+            if existed:
+                record = command.context.record(position, "remove peering", command.name, "")
+                self.audit.append(record)
+        events.append(PeeringsChanged())
+        return existed
+
+    def _require_room(self, new: Peering) -> None:
+        peerings = {**self.peerings, new.name: new}.values()
+        services = sum(len(each.services) for each in peerings)
+        if len(peerings) > limits.PEERINGS_MAX or services > limits.IMPORTED_SERVICES_MAX:
+            raise LimitError(
+                f"a cluster may have {limits.PEERINGS_MAX} peerings, which import "
+                f"{limits.IMPORTED_SERVICES_MAX} services in all; remove those that you don't need",
+                reason="count",
+            )

@@ -1,0 +1,23 @@
+"""The result of `microos peering list`. The CLI imports this module, so it must not load trio."""
+
+from typing import Literal
+
+import msgspec
+
+
+class PeeringStatus(msgspec.Struct, frozen=True):
+    """How a peering is doing, according to the members that run it."""
+
+    name: str
+    urls: tuple[str, ...]
+    services: tuple[str, ...]
+    topics: tuple[str, ...]
+    state: Literal["connected", "degraded", "down"]
+    """A degraded peering has a `problem`, although some member reaches the other cluster."""
+    problem: str = ""
+    latency: float | None = None
+    """The round-trip time in seconds, or None if the peering is down."""
+    lag: float | None = None
+    """The seconds for which events may have been waiting, or None if nobody copies any."""
+    lost_at: float | None = None
+    """The Unix time at which events were last found to have expired before they were copied."""
