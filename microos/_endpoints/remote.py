@@ -43,26 +43,30 @@ DECLARATION = "__microos_endpoint__"
 """The name of the attribute that stores the `TypedContract` on a stub or a declared handler."""
 
 
-OPTION_NAMES = frozenset({"timeout", "key", "node", "version", "labels", "fallback"})
+OPTION_NAMES = frozenset({"timeout", "key", "node", "version", "labels", "cluster", "fallback"})
 
 CallOptions = tuple[float | None, str | None, InstanceSelector | None]
 """The timeout, the affinity key and the selector of a call."""
 
 
 def call_options(
+    own_cluster: str,
     timeout: float | None = None,
     key: str | None = None,
     node: str | None = None,
     version: str | None = None,
     labels: Mapping[str, str] | None = None,
+    cluster: str | None = None,
     fallback: Fallback = "none",
 ) -> CallOptions:
-    """Validate the options of `Node.with_options`."""
+    """Validate the options of `Node.with_options`, given the label of the node's cluster."""
     if timeout is not None:
         require_seconds("timeout", timeout)
     if key is not None:
         require_str("key", key)
-    return timeout, key, select(node, version, labels, fallback)
+    if cluster == own_cluster:
+        cluster = ""
+    return timeout, key, select(node, version, labels, fallback, cluster)
 
 
 def take_options(

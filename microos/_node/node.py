@@ -199,6 +199,7 @@ class Node(NodeHandle):
         node: str | None = ...,
         version: str | None = ...,
         labels: Mapping[str, str] | None = ...,
+        cluster: str | None = ...,
         fallback: Fallback = ...,
     ) -> Coroutine[Any, Any, R]: ...
     @overload
@@ -212,6 +213,7 @@ class Node(NodeHandle):
         node: str | None = ...,
         version: str | None = ...,
         labels: Mapping[str, str] | None = ...,
+        cluster: str | None = ...,
         fallback: Fallback = ...,
     ) -> Stream[R]: ...
     @overload
@@ -225,6 +227,7 @@ class Node(NodeHandle):
         node: str | None = ...,
         version: str | None = ...,
         labels: Mapping[str, str] | None = ...,
+        cluster: str | None = ...,
         fallback: Fallback = ...,
     ) -> Coroutine[Any, Any, R]: ...
     @overload
@@ -243,9 +246,10 @@ class Node(NodeHandle):
             arguments: The handler's positional arguments. One argument, positional or keyword, may
                 be an async iterator, whose items are streamed as the handler reads them.
             keywords: The handler's keyword arguments. As a shorthand, the options of `with_options`
-                (`timeout`, `key`, `node`, `version`, `labels` and `fallback`) are accepted here
-                too. A parameter with such a name takes precedence, unless you pass it by position.
-                Type checkers accept the shorthand only if all arguments are positional.
+                (`timeout`, `key`, `node`, `version`, `labels`, `cluster` and `fallback`) are
+                accepted here too. A parameter with such a name takes precedence, unless you pass it
+                by position. Type checkers accept the shorthand only if all arguments are
+                positional.
 
         Returns:
             An awaitable for the handler's result or, if the handler is a generator, a `Stream` to
@@ -273,8 +277,9 @@ class Node(NodeHandle):
         contract = contract_of(callee)
         if not keywords:
             return self._calls.start(contract, arguments, keywords, (None, None, None), ())
-        options, assumed = take_options(contract, len(arguments), keywords, OPTION_NAMES)
-        return self._calls.start(contract, arguments, keywords, call_options(**options), assumed)
+        given, assumed = take_options(contract, len(arguments), keywords, OPTION_NAMES)
+        options = call_options(self._kernel.settings.cluster, **given)
+        return self._calls.start(contract, arguments, keywords, options, assumed)
 
     @any_thread
     def with_options(
@@ -285,6 +290,7 @@ class Node(NodeHandle):
         node: str | None = None,
         version: str | None = None,
         labels: Mapping[str, str] | None = None,
+        cluster: str | None = None,
         fallback: Fallback = "none",
     ) -> Caller:
         """Return a `Caller`, whose `call` method applies these options to each call.
@@ -299,6 +305,8 @@ class Node(NodeHandle):
             node: Only call the node with this name or ID.
             version: Only call instances of this version.
             labels: Only call instances that have all of these labels.
+            cluster: Only call the cluster that the peering with this name leads to. Pass this
+                cluster's own label to keep the call from crossing to another one.
             fallback: What to do if no selected instance is usable: fail (`"none"`, the default), or
                 call another instance (`"any"`).
 
@@ -306,9 +314,9 @@ class Node(NodeHandle):
             TypeError: If an option has the wrong type.
             ValueError: If `fallback` is invalid.
         """
-        return Caller(
-            self._calls.start, call_options(timeout, key, node, version, labels, fallback)
-        )
+        own_cluster = self._kernel.settings.cluster
+        options = call_options(own_cluster, timeout, key, node, version, labels, cluster, fallback)
+        return Caller(self._calls.start, options)
 
     @in_caller
     async def publish(self, topic: str, message: Any) -> int:

@@ -1,4 +1,4 @@
-"""Selectors, which restrict a call to the instances with a given node, version or labels."""
+"""Selectors, which restrict a call to instances by node, version, labels or cluster."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ class InstanceSelector(msgspec.Struct, frozen=True):
     """A node name or ID."""
     version: str | None = None
     labels: Mapping[str, str] = {}
+    cluster: str | None = None
+    """The name of a peering, an empty string for our own cluster, or None for any."""
     without: tuple[InstanceSelector, ...] = ()
     """Instances that match any of these selectors are excluded."""
     fallback: InstanceSelector | None = None
@@ -43,6 +45,8 @@ class InstanceSelector(msgspec.Struct, frozen=True):
             require_str("node", self.node)
         if self.version is not None:
             require_str("version", self.version)
+        if self.cluster is not None:
+            require_str("cluster", self.cluster)
         if not isinstance(self.labels, Mapping):
             raise TypeError(
                 f'labels must be a dict such as {{"tier": "gold"}}, got {self.labels!r}'
@@ -56,6 +60,8 @@ class InstanceSelector(msgspec.Struct, frozen=True):
             return False
         if self.version is not None and self.version != instance.version:
             return False
+        if self.cluster is not None and self.cluster != instance.cluster:
+            return False
         if any(instance.labels.get(name) != value for name, value in self.labels.items()):
             return False
         return not any(selector.includes(instance) for selector in self.without)
@@ -65,15 +71,24 @@ class InstanceSelector(msgspec.Struct, frozen=True):
         if self.version is not None:
             parts.append(f"of version {self.version!r}")
         parts += [f"with label {name}={value}" for name, value in self.labels.items()]
+        if self.cluster is not None:
+            parts.append(f"in cluster {self.cluster!r}" if self.cluster else "in this cluster")
         return " and ".join(parts)
 
 
 ANY = InstanceSelector()
 """Matches every instance."""
 
+OWN_CLUSTER = InstanceSelector(cluster="")
+"""Rules out imported instances. Unlike other selectors, it doesn't override a traffic split."""
+
 
 def select(
-    node: str | None, version: str | None, labels: Mapping[str, str] | None, fallback: Fallback
+    node: str | None,
+    version: str | None,
+    labels: Mapping[str, str] | None,
+    fallback: Fallback,
+    cluster: str | None = None,
 ) -> InstanceSelector | None:
     """Build a selector from a call's options, or return None if the call is unrestricted.
 
@@ -83,8 +98,8 @@ def select(
     """
     if fallback not in ("none", "any"):
         raise ValueError(f"fallback must be 'none' or 'any', got {fallback!r}")
-    if node is None and version is None and not labels:
+    if node is None and version is None and cluster is None and not labels:
         return None
     return InstanceSelector(
-        node, version, labels or {}, fallback=ANY if fallback == "any" else None
+        node, version, labels or {}, cluster, fallback=ANY if fallback == "any" else None
     )

@@ -13,6 +13,7 @@ When several splits or shares apply to the same call:
 - If no chosen instance is usable, the call falls back to the others that have a share.
 - An instance without a share gets no call while one with a share is live. Otherwise, input that
   makes a new version fail would get to run on the version that it has replaced.
+- A split only divides our own cluster's instances. Another cluster applies its own.
 
 Calls with an affinity key are assigned by hashing the service name and the key with a secret, so
 the assignment is the same on every node and across restarts, but outsiders can't compute it.
@@ -72,7 +73,7 @@ class TrafficSplit:
         self._selectors = self._exclusive_selectors(fallback)
         """The selector for the calls that are assigned to each rule."""
         self._rest_selector = InstanceSelector(
-            without=tuple(self._criteria.values()), fallback=fallback, split=name
+            cluster="", without=tuple(self._criteria.values()), fallback=fallback, split=name
         )
         """The selector for all other calls, which go to the instances that match no rule."""
 
@@ -91,6 +92,7 @@ class TrafficSplit:
         return {
             rule: msgspec.structs.replace(
                 selector,
+                cluster="",
                 without=in_order[:index],
                 fallback=fallback,
                 split=self.name,
@@ -104,7 +106,9 @@ class TrafficSplit:
         without_share = [each for rule, each in self._criteria.items() if self.shares[rule] == 0]
         if self.share("") == 0:
             without_share.append(InstanceSelector(without=tuple(self._criteria.values())))
-        return InstanceSelector(without=tuple(without_share), fallback=ANY, is_binding=True)
+        return InstanceSelector(
+            cluster="", without=tuple(without_share), fallback=ANY, is_binding=True
+        )
 
     def applies(self, metadata: Mapping[str, str]) -> bool:
         """Return whether a call with this metadata satisfies all of the split's conditions."""

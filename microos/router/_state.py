@@ -20,6 +20,7 @@ from types import MappingProxyType
 from typing import Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from microos._base import shared_state
 from microos._base.callbacks import do_nothing
@@ -51,7 +52,7 @@ from microos.router._overload import InstanceQueue
 from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import has_declined, lacks_endpoint, refuses_repeats
-from microos.router._selection import ANY, InstanceSelector
+from microos.router._selection import ANY, OWN_CLUSTER, InstanceSelector
 from microos.router._split import TrafficSplit, oldest_version
 from microos.rpc.failure import load_of
 from microos.rpc.messages import LoadReport
@@ -536,13 +537,23 @@ class RoutedEndpoint:
     ) -> InstanceSelector | None:
         """Combine a call's own selector with any traffic split that applies to it."""
         split = self.service.matching_split(metadata)
-        if split is None or (selector is not None and selector.fallback is not ANY):
+        if split is None:
+            return selector
+        is_confined = selector == OWN_CLUSTER
+        if selector is not None and selector.fallback is not ANY and not is_confined:
             return selector  # A selector without a fallback overrides the split.
         chosen = split.choose(key, self._random)
         if key is not None and self._is_canary(chosen) and self._all_fail(chosen, key):
             # Only calls that are assigned at random can tell a bad version from bad input.
             chosen = split.choose(None, self._random)
-        return chosen if selector is None else msgspec.structs.replace(selector, fallback=chosen)
+        if is_confined:
+            # The split's last resort is any instance, which would let the call cross.
+            assert chosen.fallback is not None
+            with_share = replace(chosen.fallback, fallback=OWN_CLUSTER)
+            return replace(chosen, fallback=with_share)
+        if selector is None or replace(selector, fallback=None) == OWN_CLUSTER:
+            return chosen
+        return replace(selector, fallback=chosen)
 
     def _is_canary(self, selector: InstanceSelector) -> bool:
         is_oldest = selector.version is not None and selector.version == self.service.oldest_version
@@ -923,7 +934,10 @@ class RoutedEndpoint:
         listed = []
         for instance in by_name[:NAMES_MAX]:
             labels = "".join(f", {name}={text}" for name, text in instance.labels.items())
-            listed.append(f"{instance.name!r} (version {instance.version!r}{labels})")
+            details = f"version {instance.version!r}{labels}"
+            if instance.cluster:
+                details = f"cluster {instance.cluster!r}"
+            listed.append(f"{instance.name!r} ({details})")
         more = f" and {len(by_name) - NAMES_MAX} more" if len(by_name) > NAMES_MAX else ""
         return NoMemberError(
             f"{self.name!r} has no instance {selector}; available instances: "

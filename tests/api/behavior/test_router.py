@@ -40,6 +40,23 @@ async def test_policies_and_selectors_choose_the_instance(app: App) -> None:
     assert statistics.retries == 0
 
 
+async def test_a_selector_names_a_cluster(app: App) -> None:
+    service = shop("1")
+
+    @service.rpc
+    async def describe(cluster: str) -> str:
+        return cluster
+
+    node = await app.open(service)
+
+    assert await node.call(BUY, cluster=node.cluster) == "1"
+    assert await node.call(BUY, cluster="us", fallback="any") == "1"
+    with pytest.raises(NoMemberError, match="no instance in cluster 'us'"):
+        await node.with_options(cluster="us").call(BUY)
+    assert await node.call(describe, cluster="us") == "us"
+    assert await node.call(describe, "us", cluster=node.cluster) == "us"
+
+
 @pytest.mark.slow
 async def test_a_call_prefers_the_instance_in_its_own_process(app: App) -> None:
     node = await app.open(shop("1"))
