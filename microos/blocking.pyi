@@ -115,6 +115,7 @@ class Node:
         node: str | None = ...,
         version: str | None = ...,
         labels: Mapping[str, str] | None = ...,
+        cluster: str | None = ...,
         fallback: Fallback = ...,
     ) -> R: ...
     @overload
@@ -128,6 +129,7 @@ class Node:
         node: str | None = ...,
         version: str | None = ...,
         labels: Mapping[str, str] | None = ...,
+        cluster: str | None = ...,
         fallback: Fallback = ...,
     ) -> Stream[R]: ...
     @overload
@@ -141,6 +143,7 @@ class Node:
         node: str | None = ...,
         version: str | None = ...,
         labels: Mapping[str, str] | None = ...,
+        cluster: str | None = ...,
         fallback: Fallback = ...,
     ) -> R: ...
     @overload
@@ -153,6 +156,7 @@ class Node:
         node: str | None = ...,
         version: str | None = ...,
         labels: Mapping[str, str] | None = ...,
+        cluster: str | None = ...,
         fallback: Fallback = ...,
     ) -> Caller: ...
     def publish(self, topic: str, message: Any) -> int: ...

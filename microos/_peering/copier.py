@@ -23,8 +23,13 @@ from microos.event._record import SPAN_HEADERS_AT, EventRecord, effective_id, is
 from microos.event._topic import matches_any
 from microos.event._writer import check_foreign
 
-REQUEST_TIMEOUT = EVENTS_WAIT + 10.0
+REQUEST_TIMEOUT = 30.0
+"""Seconds for a batch, which may have 2 MiB."""
+
 RETRY_DELAY = 1.0
+
+OVERDUE = 3 * EVENTS_WAIT
+"""Seconds without a response from which we can't assume that there are no new events."""
 
 LINGER = 0.05
 """Seconds between requests once we have caught up, so that each commit gathers several events."""
@@ -58,8 +63,7 @@ class EventCopier:
     def lag(self) -> float:
         """The seconds for which events may have been waiting to be copied."""
         waited = self._clock.now() - self._complete_at
-        # A request that waits for events isn't lag, until its response is overdue.
-        return waited if self._is_behind else max(0.0, waited - 2 * EVENTS_WAIT)
+        return waited if self._is_behind or waited > OVERDUE else 0.0
 
     async def run(self) -> None:
         while True:

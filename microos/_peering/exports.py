@@ -19,7 +19,7 @@ from microos._base.security.access import EXPORT_SERVICE, EXPORT_TOPIC, Identity
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import INDEX_BITS
 from microos._kernel.kernel import Kernel
-from microos._kernel.membership.health import HEALTH
+from microos._kernel.membership.health import HEALTH, Health
 from microos._peering.messages import (
     EVENTS_WAIT,
     CallRequest,
@@ -159,7 +159,8 @@ class Exports:
                     idempotent=options.idempotent and others.idempotent,
                     timeout=max(options.timeout or 0.0, others.timeout or 0.0) or None,
                 )
-        health = min([each.health for each in instances], key=HEALTH.index, default="critical")
+        found = {each.health for each in instances}
+        health: Health = next((each for each in HEALTH if each in found), "critical")
         return ExportedService(health, endpoints)
 
     async def _serve_call(self, peer: Identity, request: CallRequest) -> bytes:
@@ -184,10 +185,9 @@ class Exports:
         if not any(function in each.endpoints for each in instances):
             message = f"service {service!r} has no endpoint {function!r} in the other cluster"
             raise RejectedError(message, reason="unknown_endpoint")
-        if request.is_repeatable:
-            if not self._describe_service(service).endpoints[function].idempotent:
-                message = f"{request.endpoint} is not idempotent in the other cluster"
-                raise UnavailableError(message, reason="not_idempotent")
+        if request.is_repeatable and self._routing.endpoint(request.endpoint).not_idempotent:
+            message = f"{request.endpoint} is not idempotent in the other cluster"
+            raise UnavailableError(message, reason="not_idempotent")
 
     async def _call(self, peer: Identity, request: CallRequest) -> CallResult:
         # `COMMAND` keeps the call from getting the rights of this process's own service.

@@ -30,8 +30,8 @@ MEDIA_TYPE = "application/x-microos-peering"
 BODY_MAX = limits.RPC_BODY_MAX + limits.RPC_FRAME_MAX
 """The maximum size of a request or a response."""
 
-EVENTS_WAIT = 5.0
-"""Seconds for which a request for events waits for one. Any proxy is more patient than that."""
+EVENTS_WAIT = 1.0
+"""Seconds for which a request for events waits for one. A server can't stop in the meantime."""
 
 _Name = Annotated[str, Meta(max_length=limits.TOPIC_LENGTH)]
 _Services = Annotated[tuple[_Name, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]

@@ -20,7 +20,13 @@ from microos._base.values import UNTYPED, Codec
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import context_for_node, current_front_end, in_caller, in_node
 from microos._kernel.kernel import Kernel
-from microos.errors import LimitError, MicroosError, RejectedError, RemoteProtocolError, UncertainError
+from microos.errors import (
+    LimitError,
+    MicroosError,
+    RejectedError,
+    RemoteProtocolError,
+    UncertainError,
+)
 from microos.event._log.state_machine import CopyEvents, EventStateMachine
 from microos.event._messages.transient import MessageBus
 from microos.event._record import (

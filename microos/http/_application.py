@@ -164,13 +164,14 @@ def create_app(node: Any = None) -> Starlette:
     monitoring = _MonitoringApp(get_node)
     logins = OAuthApp(get_node)
     admin = _AdminApi(get_node)
+    peering = PeeringApp(get_node, get_open_node)
     guarded = GuardMiddleware(Router(admin.routes(), redirect_slashes=False), get_node, logins)
     # All calls share one route, but a slow endpoint mustn't get the others shed.
     api = SheddingMiddleware(guarded, admin.traffic, get_open_node, split_by="endpoint")
     app = Starlette(
         routes=[
             *monitoring.routes(),
-            Route("/api/v1/peering/{action}", PeeringApp(get_node, get_open_node), methods=["POST"]),
+            Route("/api/v1/peering/{action}", peering, methods=["POST"]),
             Mount("/api/v1", api),
             *logins.routes(),
             *_ConsoleApp(get_node).routes(),

@@ -35,7 +35,7 @@ from microos._base.types import RandomSource
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
 from microos._kernel.execution.handle import Executor, current_deadline, run_inline
-from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.errors import MicroosError, NoMemberError, UnavailableError, UncertainError
 from microos.router._encoded_call import EncodedCall
 from microos.router._error_classes import has_application_errors, restore
 from microos.router._hedges import HedgeableRequest, HedgedRequest
@@ -48,7 +48,7 @@ from microos.router._middleware import (
     filter_middleware,
 )
 from microos.router._retry import lacks_endpoint, never_started, refuses_repeats
-from microos.router._selection import OWN_CLUSTER, InstanceSelector, within_own_cluster
+from microos.router._selection import OWN_CLUSTER, InstanceSelector
 from microos.router._state import NO_NODES, RoutedAttempt, RoutedEndpoint
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
@@ -173,7 +173,10 @@ class CallDispatcher:
         endpoint = shared.endpoints.get(name)
         if endpoint is None or not endpoint.service.was_known:
             endpoint = await self._look_up_in_node(name)
-        fallback = shared.timeout if streams is None else inf
+        fallback = shared.timeout
+        if streams is not None:
+            fallback = inf
+            selector = _selector_for_stream(endpoint, selector)
         usual_timeout = contract.timeout or endpoint.default_timeout(selector, fallback)
         if timeout is None:
             timeout = usual_timeout
@@ -190,7 +193,7 @@ class CallDispatcher:
         call = OutgoingCall(
             contract, service, name, arguments, deadline, span, key, access_token, flags
         )
-        call._selector = selector if streams is None else within_own_cluster(selector, name)
+        call._selector = selector
         call._streams = streams
         # Someone else has chosen the deadline if an inherited one leaves less than half of our
         # timeout, or if the call is in JSON, which means that it comes from a gateway's client.
@@ -586,6 +589,25 @@ class CallDispatcher:
                 self._hedges[waiter] = hedges
             with shared_state.lock:
                 hedges.send(now)
+
+
+def _selector_for_stream(
+    endpoint: RoutedEndpoint, selector: InstanceSelector | None
+) -> InstanceSelector | None:
+    """Keep a streaming call away from imported instances, or raise if there are no others."""
+    clusters = {each.cluster for each in endpoint.service.instances.values()}
+    if not any(clusters):
+        return selector
+    if "" not in clusters or (selector is not None and selector.cluster):
+        raise NoMemberError(
+            f"{endpoint.name} was not sent, because a stream can't cross to another cluster; run "
+            "an instance in this one",
+            reason="none_usable",
+        )
+    if selector is None:
+        return OWN_CLUSTER
+    fallback = None if selector.fallback is None else OWN_CLUSTER
+    return msgspec.structs.replace(selector, cluster="", fallback=fallback)
 
 
 def _is_hedge_due(encoded: EncodedCall, newest: RoutedAttempt, now: float) -> bool:

@@ -285,9 +285,7 @@ class HttpClient:
         while self._idle:
             self._idle.pop().close()
 
-    def _take_idle(
-        self, target: HttpTarget, addresses: Sequence[Address]
-    ) -> HttpConnection | None:
+    def _take_idle(self, target: HttpTarget, addresses: Sequence[Address]) -> HttpConnection | None:
         for connection in reversed(self._idle):
             # The name matters too, because the certificate was verified for it.
             origin = (connection.target.is_tls, connection.target.host)

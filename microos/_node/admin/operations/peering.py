@@ -27,6 +27,9 @@ Name = Annotated[str, Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
 _Names = Annotated[tuple[str, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
 Services = Annotated[_Names, CliSyntax("--service", "SERVICE")]
 Topics = Annotated[_Names, CliSyntax("--topic", "PATTERN")]
+Certificates = Annotated[
+    str, Meta(max_length=256 * limits.KIB), CliSyntax("--ca-file", "FILE", read_text)
+]
 
 
 class Export(Struct):
@@ -108,7 +111,7 @@ async def add(
     ],
     services: Services = (),
     topics: Topics = (),
-    ca: Annotated[str, Meta(max_length=limits.MIB // 4), CliSyntax("--ca-file", "FILE", read_text)] = "",
+    ca: Certificates = "",
     allow_http: bool = False,
     timeout: float,
 ) -> PeeringChanged:
