@@ -35,7 +35,7 @@ async def main(world: microos.testing.Clusters) -> None:
     print("but it still takes orders")
 
     world.heal()
-    async with us.events.topic("order.placed", int).subscribe(start="earliest") as orders:
+    async with us.events.topic("order.placed", int).subscribe(after=0) as orders:
         order = await anext(orders)
     print(f"us has received {order.id}: {order.value}")
 

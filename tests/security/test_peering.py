@@ -85,7 +85,12 @@ def test_a_credential_reaches_only_what_is_exported(policy: Any, seed: int) -> N
         assert await outcome("rate.reset") == "200 UnauthorizedError"
         for endpoint in ("rate.debug", "rate.history", "rate.*", "rate."):
             assert await outcome(endpoint) == "200 RejectedError"
-        for endpoint in ("payroll.salaries", "microos.statistics", "microos.peering.forward", "rate"):
+        for endpoint in (
+            "payroll.salaries",
+            "microos.statistics",
+            "microos.peering.forward",
+            "rate",
+        ):
             assert await outcome(endpoint) == "403 UnauthorizedError"
 
         for pattern in ("order.*", "order.placed"):

@@ -109,8 +109,8 @@ def regions(tmp_path: Path) -> Iterator[list[Region]]:
         regions = [Region(lan, name) for name in ("eu", "us", "asia")]
         wan.separate(lan, {host: region.name for region in regions for host in region.hosts})
         for region, other in combinations(regions, 2):
-            check_distance(region.web, other.api, wan.ROUND_TRIP)
-        check_distance(regions[0].web, regions[0].api, 0.0)
+            wan.check_distance(region.web, other.api, wan.ROUND_TRIP)
+        wan.check_distance(regions[0].web, regions[0].api, 0.0)
 
         seeds = ",".join(f"{region.daemon.ip}:7946" for region in regions)
         secret = format_key(os.urandom(32))
@@ -136,15 +136,6 @@ def test_work_stays_in_its_region_fails_over_and_survives_a_cut(regions: list[Re
         writer.caller.ask("stop_writing")
         reader.check_keys_of(writer)
         reader.caller.insist("wait_for_tasks", writer.caller.ask("acknowledged")["task"])
-
-
-def check_distance(host: Host, other: Host, seconds: float) -> None:
-    def is_as_expected() -> bool:
-        measured = wan.round_trip(host, other)
-        assert measured >= seconds
-        return measured < seconds + 0.02  # A busy machine may need several tries.
-
-    eventually(is_as_expected, f"{host.name} and {other.name} are {seconds} s apart")
 
 
 def leading(regions: list[Region]) -> Region:
