@@ -3,6 +3,7 @@
 | helper | runs | use it for |
 |---|---|---|
 | `cluster` | simulated machines on virtual time | reproducible crashes, partitions, clock skew |
+| `clusters` | several simulated clusters | peering, distance, a region that is cut off |
 | `nodes` | in-process nodes on loopback | asyncio, trio and threaded applications |
 | `processes` | `microos-node` processes on loopback | clients, and killing real processes |
 
@@ -20,16 +21,19 @@ if TYPE_CHECKING:
     from microos.testing._fake import fake
     from microos.testing._loopback import LocalCluster, nodes
     from microos.testing._sim.cluster import Cluster
+    from microos.testing._sim.clusters import Clusters
     from microos.testing._sim.network import LinkFault
-    from microos.testing._simulated import cluster
+    from microos.testing._simulated import cluster, clusters
 
 __all__ = [
     "Cluster",
+    "Clusters",
     "LinkFault",
     "LocalCluster",
     "Process",
     "Processes",
     "cluster",
+    "clusters",
     "eventually",
     "fake",
     "free_port",

@@ -1,15 +1,15 @@
-"""Runs a test function on a simulated cluster (`_sim/cluster.py`)."""
+"""Runs a test function on a simulated cluster (`_sim/cluster.py`), or on several."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial, wraps
 from hashlib import sha256
 from types import CodeType, ModuleType
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import trio
 
@@ -21,12 +21,22 @@ from microos.service._service import Service, declared_functions
 from microos.settings import Settings
 from microos.testing._accounts import Accounts, Policy, catch_up, set_up_accounts
 from microos.testing._loopback import wait_discovered
-from microos.testing._sim.asyncio_front_end import AsyncioCluster, SimulatedFrontEnd
+from microos.testing._sim.asyncio_front_end import (
+    AsyncioCluster,
+    AsyncioClusters,
+    SimulatedFrontEnd,
+)
 from microos.testing._sim.asyncio_loop import VirtualTimeLoop
 from microos.testing._sim.cluster import SCENARIO_TIMEOUT, Cluster, ClusterMachine
+from microos.testing._sim.clusters import Clusters, NamedCluster
 
-SECRET = format_key(sha256(b"simulated cluster").digest()[: limits.KEY_SIZE])
-"""The secret of a simulated cluster with accounts. It is constant, so that runs can be replayed."""
+UNNAMED = ""
+"""Stands for the name of the one cluster that `cluster` simulates."""
+
+
+def _secret(name: str) -> str:
+    """Return a simulated cluster's secret. It is constant, so that runs can be replayed."""
+    return format_key(sha256(f"simulated cluster{name}".encode()).digest()[: limits.KEY_SIZE])
 
 
 def cluster(
@@ -72,50 +82,100 @@ def cluster(
         ...     await nodes[0].config.set("limits", {"per_minute": 100})
         >>> test_config_is_replicated()
     """
-    for service in services:
-        if not all(map(is_async, declared_functions([service]))):
-            raise TypeError(
-                f"service {service.name!r} defines synchronous (`def`) functions, which cannot "
-                "run in virtual time; define them with `async def`, or use microos.testing.nodes"
-            )
-
-    if backend not in (None, "asyncio", "trio"):
-        raise ValueError(f"backend must be 'asyncio' or 'trio', got {backend!r}")
-
     has_auth = accounts is not None or policy is not None
     settings = (settings or Settings.local()).replace(task={"schedules": schedules})
     # Accounts require a cluster secret.
     if has_auth and settings.secret is None:
-        settings = settings.replace(secret=SECRET)
+        settings = settings.replace(secret=_secret(UNNAMED))
 
-    plan = _ClusterPlan(
-        size=size,
-        services=services,
-        seed=seed,
-        settings=settings,
-        timeout=timeout,
-        accounts=accounts,
-        policy=policy,
-        backend=backend,
-    )
-    return partial(_decorate, plan)
+    layouts = {UNNAMED: _ClusterLayout(size, services, settings)}
+    return partial(_decorate, _SimulationPlan(layouts, seed, timeout, accounts, policy, backend))
+
+
+def clusters(
+    layouts: Mapping[str, tuple[int, *tuple[Service, ...]]],
+    *,
+    seed: int = 0,
+    settings: Settings | None = None,
+    timeout: float = SCENARIO_TIMEOUT,
+    accounts: Accounts | None = None,
+    policy: Policy | None = None,
+    schedules: bool = False,
+    backend: Literal["asyncio", "trio"] | None = None,
+) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
+    """Return a decorator that runs an async test function against several simulated clusters.
+
+    This is like `cluster`, but the test function is called with `Clusters`. They share the virtual
+    time and the network, and know nothing of each other until the test peers them. Each has its
+    name as its label, a secret of its own, and nodes with names such as `eu-n0`.
+
+    Args:
+        layouts: For each cluster's name, a tuple of its number of nodes and the services that
+            every one of them hosts.
+        seed: The random seed that determines the run. Defaults to 0.
+        settings: The settings for every node, apart from `cluster` and `secret`. Defaults to
+            `Settings.local()`.
+        timeout: Seconds of virtual time after which the test fails. Defaults to 600.
+        accounts: The accounts to create in each cluster. There are none by default.
+        policy: The allow rules to enforce in each cluster. By default, no policy is enforced.
+        schedules: Whether the services' cron schedules enqueue their tasks. Defaults to False.
+        backend: The library that runs the test and the services. The default is as for `cluster`.
+
+    Raises:
+        TypeError: If a service has synchronous (`def`) handlers.
+        ValueError: If `backend` is unknown, there is no cluster, or a name is empty.
+
+    Example:
+        >>> @microos.testing.clusters({"eu": (3,), "us": (1,)}, seed=7)
+        ... async def test_clusters_are_independent(world):
+        ...     assert len(world["eu"][0].members()) == 3
+        >>> test_clusters_are_independent()
+    """
+    if not layouts or UNNAMED in layouts:
+        raise ValueError("expected clusters with names, such as {'eu': (3, shop), 'us': (3, rate)}")
+
+    shared = (settings or Settings.local()).replace(task={"schedules": schedules})
+    named = {
+        name: _ClusterLayout(size, services, shared.replace(cluster=name, secret=_secret(name)))
+        for name, (size, *services) in layouts.items()
+    }
+    return partial(_decorate, _SimulationPlan(named, seed, timeout, accounts, policy, backend))
+
+
+class _ClusterLayout(NamedTuple):
+    size: int
+    services: Sequence[Service]
+    settings: Settings
 
 
 @dataclass(frozen=True)
-class _ClusterPlan:
-    """The validated arguments of `cluster`."""
+class _SimulationPlan:
+    """The validated arguments of `cluster` or `clusters`."""
 
-    size: int
-    services: tuple[Service, ...]
+    layouts: Mapping[str, _ClusterLayout]
     seed: int
-    settings: Settings
     timeout: float
     accounts: Accounts | None
     policy: Policy | None
     backend: Literal["asyncio", "trio"] | None
 
+    def __post_init__(self) -> None:
+        for service in self.services:
+            if not all(map(is_async, declared_functions([service]))):
+                raise TypeError(
+                    f"service {service.name!r} defines synchronous (`def`) functions, which cannot "
+                    "run in virtual time; define them with `async def`, or use "
+                    "microos.testing.nodes"
+                )
+        if self.backend not in (None, "asyncio", "trio"):
+            raise ValueError(f"backend must be 'asyncio' or 'trio', got {self.backend!r}")
 
-def _decorate(plan: _ClusterPlan, test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    @property
+    def services(self) -> list[Service]:
+        return [service for layout in self.layouts.values() for service in layout.services]
+
+
+def _decorate(plan: _SimulationPlan, test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     signature = signature_of(test)
     parameters = list(signature.parameters.values())
     # The cluster is the test's first argument, or its second if the test is a method.
@@ -137,27 +197,37 @@ def _decorate(plan: _ClusterPlan, test: Callable[..., Awaitable[None]]) -> Calla
 
 
 class _SimulatedTest:
-    """One run of a test function, on a cluster of its own."""
+    """One run of a test function, in a simulation of its own."""
 
     def __init__(
-        self, plan: _ClusterPlan, test: Callable[[Any], Awaitable[None]], test_backend: str
+        self, plan: _SimulationPlan, test: Callable[[Any], Awaitable[None]], test_backend: str
     ) -> None:
         self._plan = plan
         self._test = test
         self._test_backend = test_backend
         self._services_backend = plan.backend or _backend_of(declared_functions(plan.services))
         self._test_error: BaseException | None = None
-        self._cluster = Cluster(
-            plan.size,
-            seed=plan.seed,
-            settings=plan.settings,
-            services=lambda _: plan.services,
-            platform_events=True,
-        )
+        self._clusters: dict[str, Cluster] = {}
+        for name, layout in plan.layouts.items():
+            self._clusters[name] = self._create(name, layout)
+        # The first cluster runs the simulation, which the others have joined.
+        self._cluster, *self._others = self._clusters.values()
         self._loop = VirtualTimeLoop(self._cluster._sim)
         if self._services_backend == "asyncio":
-            for machine in self._cluster._machines:
-                machine.adapter_factory = partial(_front_end_of, machine, self._loop)
+            for each in self._clusters.values():
+                for machine in each._machines:
+                    machine.adapter_factory = partial(_front_end_of, machine, self._loop)
+
+    def _create(self, name: str, layout: _ClusterLayout) -> Cluster:
+        earlier = list(self._clusters.values())
+        create = Cluster if name == UNNAMED else partial(NamedCluster, name, earlier)
+        return create(
+            layout.size,
+            seed=self._plan.seed,
+            settings=layout.settings,
+            services=lambda _: layout.services,
+            platform_events=True,
+        )
 
     def run(self) -> None:
         try:
@@ -166,30 +236,39 @@ class _SimulatedTest:
             if self._test_error is not None:
                 raise self._test_error
         except Exception as error:
+            sizes = " and ".join(str(layout.size) for layout in self._plan.layouts.values())
             error.add_note(
-                f"simulated cluster of {self._plan.size} nodes, seed {self._plan.seed}; the test "
-                f"ran under {self._test_backend} and the services under {self._services_backend} "
-                "(override with backend=)"
+                f"simulated cluster{'s' if self._others else ''} of {sizes} nodes, seed "
+                f"{self._plan.seed}; the test ran under {self._test_backend} and the services "
+                f"under {self._services_backend} (override with backend=)"
             )
             raise
 
-    async def _scenario(self, nodes: Cluster) -> None:
-        await self._prepare(nodes)
+    async def _scenario(self, first: Cluster) -> None:
+        assert first._nursery is not None
+        for other in self._others:
+            other._start_in(first._nursery)
+        for name, nodes in self._clusters.items():
+            await self._prepare(nodes, self._plan.layouts[name])
+
+        world = Clusters(self._clusters)
         if self._test_backend == "trio":
-            await self._run_test(nodes)
+            await self._run_test(self._clusters.get(UNNAMED, world))
         else:
-            asyncio_cluster = AsyncioCluster(nodes, self._loop)
-            run_in_asyncio = asyncio_cluster._front_end.adapt(self._run_test)
-            await run_in_asyncio(asyncio_cluster)
+            views = {
+                name: AsyncioCluster(each, self._loop) for name, each in self._clusters.items()
+            }
+            run_in_asyncio = next(iter(views.values()))._front_end.adapt(self._run_test)
+            await run_in_asyncio(views.get(UNNAMED, AsyncioClusters(world, views)))
         self._loop.cancel_tasks(None)
         if isinstance(self._test_error, Exception):
             raise self._test_error  # It takes precedence over failures while the nodes stop.
 
-    async def _prepare(self, nodes: Cluster) -> None:
+    async def _prepare(self, nodes: Cluster, layout: _ClusterLayout) -> None:
         plan = self._plan
         await nodes.ready()
         for node in nodes.nodes:
-            await wait_discovered(node, plan.size, plan.services)
+            await wait_discovered(node, layout.size, tuple(layout.services))
         if plan.accounts is not None or plan.policy is not None:
             nodes._identities = await set_up_accounts(nodes[0], plan.accounts, plan.policy)
             for node in nodes.nodes:

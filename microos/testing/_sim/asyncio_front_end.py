@@ -22,6 +22,7 @@ from microos._kernel.execution.portal.portal import Item, Portal, PortalRequest
 from microos._node.node import Node
 from microos.testing._sim.asyncio_loop import VirtualTimeLoop, owner
 from microos.testing._sim.cluster import Cluster
+from microos.testing._sim.clusters import Clusters
 from microos.testing._sim.gate import Gate
 
 
@@ -153,7 +154,24 @@ class AsyncioCluster:
         self._cluster.start_soon(self._front_end.adapt(task))
 
     def __getattr__(self, name: str) -> Any:
-        value = getattr(self._cluster, name)
+        return self.for_asyncio(getattr(self._cluster, name))
+
+    def for_asyncio(self, value: Any) -> Any:
+        """Return an attribute as it is, unless it is a method that must run under trio."""
         if not inspect.iscoroutinefunction(value):
             return value
         return lambda *arguments, **options: self._front_end.submit(value(*arguments, **options))
+
+
+class AsyncioClusters:
+    """`Clusters` as an asyncio test sees them."""
+
+    def __init__(self, clusters: Clusters, views: dict[str, AsyncioCluster]) -> None:
+        self._clusters = clusters
+        self._views = views
+
+    def __getitem__(self, name: str) -> AsyncioCluster:
+        return self._views[name]
+
+    def __getattr__(self, name: str) -> Any:
+        return next(iter(self._views.values())).for_asyncio(getattr(self._clusters, name))

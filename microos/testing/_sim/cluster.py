@@ -89,7 +89,7 @@ class ClusterMachine(NodeMachine):
 
     def __init__(self, cluster: Cluster, number: int) -> None:
         machine_clock = MachineClock(cluster._sim, offset=(number + 1) * SECOND)
-        super().__init__(cluster._sim, number, machine_clock)
+        super().__init__(cluster._sim, number, machine_clock, cluster._prefix, cluster._subnet)
         self.cluster = cluster
         self.sync_ns = cluster._sync_ns
         """The mean fsync latency, in nanoseconds."""
@@ -146,7 +146,7 @@ class ClusterMachine(NodeMachine):
             ) as node:
                 self.node = node
                 self.opened.set()
-                await self.stop.wait()
+                await cluster._run_until_stopped(self)
         except MicroosError as error:
             # An error that nobody is waiting for must fail the run, or it would go unnoticed.
             if self.node is not None or not self.is_awaited:
@@ -173,6 +173,10 @@ class Cluster(AccountAccess):
         ...     assert nodes.leader() != old
         >>> test_failover()
     """
+
+    # These keep the names and addresses of several clusters apart (`clusters.py`).
+    _prefix = ""
+    _subnet = 0
 
     def __init__(
         self,
@@ -211,7 +215,6 @@ class Cluster(AccountAccess):
             zones: Each machine's zone. Links between regions have 40 ms of extra latency. Empty by
                 default.
         """
-        self._sim = Simulation(seed, is_traced=IS_TRACED)
         settings = settings or Settings.local()
         self.settings: Settings = settings.replace(event={"platform": platform_events})
         """The settings that all nodes share."""
@@ -220,12 +223,9 @@ class Cluster(AccountAccess):
         self._middleware = middleware
         self._zones = zones
 
-        # The rules decide the fate of each packet, and the hub connects the machines' sockets.
-        encrypted = self.settings.secret is not None
         if fault_profile is None:
             fault_profile = FaultProfile(rare=False)  # No occasional spikes in latency.
-        self._rules = ObservableNetwork(self._sim, fault_profile, encrypted=encrypted)
-        self._hub = MemoryNetwork(self._rules)
+        self._create_simulation(seed, fault_profile)
 
         self._machines = [ClusterMachine(self, number) for number in range(nodes)]
         zone_by_machine = {f"n{number}": zone for number, zone in enumerate(zones)}
@@ -241,6 +241,13 @@ class Cluster(AccountAccess):
         """The number of machines that start with the scenario."""
         self._nursery: trio.Nursery | None = None
         """Runs the machines' processes and the background tasks, once the scenario has begun."""
+
+    def _create_simulation(self, seed: int, fault_profile: FaultProfile) -> None:
+        self._sim = Simulation(seed, is_traced=IS_TRACED)
+        # The rules decide the fate of each packet, and the hub connects the machines' sockets.
+        encrypted = self.settings.secret is not None
+        self._rules = ObservableNetwork(self._sim, fault_profile, encrypted=encrypted)
+        self._hub = MemoryNetwork(self._rules)
 
     # Running scenarios.
 
@@ -269,14 +276,21 @@ class Cluster(AccountAccess):
 
     async def _main(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            for machine in self._machines[: self._initial_size]:
-                self._boot(machine)
+            self._start_in(nursery)
             try:
                 await scenario(self)
             except Exception as error:
                 self._error = error
             nursery.cancel_scope.cancel()
+
+    def _start_in(self, nursery: trio.Nursery) -> None:
+        self._nursery = nursery
+        for machine in self._machines[: self._initial_size]:
+            self._boot(machine)
+
+    async def _run_until_stopped(self, machine: ClusterMachine) -> None:
+        """Do whatever a machine's process does while its node is open."""
+        await machine.stop.wait()
 
     def _boot(self, machine: ClusterMachine) -> None:
         assert self._nursery is not None
@@ -638,7 +652,7 @@ class Cluster(AccountAccess):
                 )
         for group, other in permutations(groups, 2):
             for a, b in product(group, other):
-                self._rules.cut(f"n{a}", f"n{b}")
+                self._rules.cut(self._machines[a].name, self._machines[b].name)
 
     def break_link(self, a: int, b: int, how: LinkFault = "drop") -> None:
         """Break the link between two nodes, until `heal` is called.
@@ -651,15 +665,15 @@ class Cluster(AccountAccess):
                 `reset` discards all packets, resets existing connections and refuses new ones, like
                 a firewall with a reject rule.
         """
-        self._rules.break_link(self._hub, f"n{a}", f"n{b}", how)
+        self._rules.break_link(self._hub, self._machines[a].name, self._machines[b].name, how)
 
     def heal(self) -> None:
-        """Undo all partitions and broken links."""
+        """Undo all partitions and broken links in the simulation."""
         self._hub.rejected.clear()
         self._rules.clear_faults(self._rules.fault_profile)
 
     def set_fault_profile(self, *, loss: float = 0.0, latency: float = 0.001) -> None:
-        """Set the packet loss and latency of every link.
+        """Set the packet loss and latency of every link in the simulation.
 
         Args:
             loss: The probability that a packet is lost, from 0 (the default) to 1.

@@ -28,12 +28,15 @@ class SimulatedMachine:
 
     Args:
         machine_clock: The machine's clock.
+        prefix: The start of its name, if the simulation has several clusters.
     """
 
-    def __init__(self, sim: Simulation, number: int, machine_clock: MachineClock) -> None:
+    def __init__(
+        self, sim: Simulation, number: int, machine_clock: MachineClock, prefix: str = ""
+    ) -> None:
         self.sim = sim
         self.number = number
-        self.name = f"n{number}"
+        self.name = f"{prefix}n{number}"
         self.machine_clock = machine_clock
         self.has_data_path = False
         """Whether its nodes run a data path, as they would for an asyncio application."""
@@ -88,9 +91,16 @@ class NodeMachine(SimulatedMachine):
 
     process_type = SimulatedProcess
 
-    def __init__(self, sim: Simulation, number: int, machine_clock: MachineClock) -> None:
-        super().__init__(sim, number, machine_clock)
-        self.ip = f"10.0.0.{number + 1}"
+    def __init__(
+        self,
+        sim: Simulation,
+        number: int,
+        machine_clock: MachineClock,
+        prefix: str = "",
+        subnet: int = 0,
+    ) -> None:
+        super().__init__(sim, number, machine_clock, prefix)
+        self.ip = f"10.0.{subnet}.{number + 1}"
         self.user_key = b""
         """The user credential of the next process. Without one, a node admits everyone."""
         self.process: SimulatedProcess | None = None

@@ -86,7 +86,7 @@ class SimulatedNetwork:
 
         Packets sent before this time are never delayed beyond it.
         """
-        self._distances: dict[tuple[str, str], int] = {}
+        self.distances: dict[tuple[str, str], int] = {}
         """The extra latency of each link, in nanoseconds."""
         self._cuts: dict[tuple[str, str], int] = {}
         self._clogs: dict[tuple[str, str], int] = {}
@@ -96,7 +96,7 @@ class SimulatedNetwork:
         """Add `distance` nanoseconds of latency between regions, given each node's zone."""
         regions = {name: region_of(zone) for name, zone in zones.items()}
         pairs = permutations(regions, 2)
-        self._distances = {(a, b): distance for a, b in pairs if regions[a] != regions[b]}
+        self.distances = {(a, b): distance for a, b in pairs if regions[a] != regions[b]}
 
     # Fault injection. Link outages are reference-counted, because several faults may affect the
     # same link.
@@ -221,8 +221,8 @@ class SimulatedNetwork:
         # `exponential` only reads the top bits, so the low ones are an independent draw.
         if fault_profile.rare and (bits & LOW_48_BITS) % RARE_ONE_IN == 0:
             delay *= RARE_FACTOR
-        if self._distances:
-            delay += self._distances.get((sender, receiver), 0)
+        if self.distances:
+            delay += self.distances.get((sender, receiver), 0)
         delay = min(delay, DELAY_MAX)
         if self.sim.now < self.horizon:
             delay = min(delay, self.horizon - self.sim.now)
