@@ -283,6 +283,9 @@ class _FairServer(uvicorn.Server):
 
     async def _connect(self, connection: HttpConnection, accepted: socket.socket) -> None:
         try:
+            # uvicorn writes a response's head and body separately. Nagle's algorithm would hold the
+            # body back until the client's delayed ACK, which takes 40 ms on a reused connection.
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
         except OSError:
             accepted.close()

@@ -163,7 +163,7 @@ class HostileProvider:
         server = await SimulatedHttpServer(nodes, "10.9.0.1", self.respond).start()
         imported = {"services": ["rate"], "topics": ["order.*"], "credential": "eu:secret"}
         await nodes.ask(0, "peering.add", name="us", urls=[server.url], allow_http=True, **imported)
-        await nodes.wait_until(lambda: bool(nodes[0].discovery.instances("rate")))
+        await nodes.wait_until(lambda: bool(nodes[0].discovery.instances("rate")), 5)
         return server
 
 

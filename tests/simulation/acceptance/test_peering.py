@@ -109,7 +109,7 @@ def test_a_call_keeps_its_types_errors_deadline_and_trace(seed: int) -> None:
             await eu.call(rate.quote, " ")
         assert "traceback" not in failure.value.facts
         with pytest.raises(microos.RejectedError, match="no endpoint 'qoute'"):
-            await eu.call(microos.remote("rate.qoute"))
+            await eu.call(microos.remote("rate.qoute", returns=int))
         assert await world["eu"].ask(0, "call.collect", endpoint="rate.book", arguments=["a"])
 
         with microos.span("order") as span:
@@ -191,7 +191,7 @@ def test_health_is_real_and_a_call_never_crosses_twice(seed: int) -> None:
     async def scenario(world: Clusters) -> None:
         await world.peer("us", "asia", services=["rate"])
         await world.peer("eu", "us", services=["rate"])
-        await world["eu"].wait_until(lambda: imported_health(world, "eu") == {"critical"})
+        await world["eu"].wait_until(lambda: imported_health(world, "eu") == {"critical"}, 10)
 
         assert await world["us"][0].call(rate.book, "direct") == "asia"
         with pytest.raises(microos.UnavailableError):
@@ -275,6 +275,7 @@ def test_events_cross_both_ways_in_order_and_exactly_once(seed: int) -> None:
             for name in names:
                 nursery.start_soon(publish, name)
         for number in range(3):
+            world["eu"].crash(number)
             world["eu"].restart(number)
             await world["eu"].ready()
         await trio.sleep(35)
@@ -314,7 +315,7 @@ def test_subscribers_get_copies_once_although_the_original_is_retried(seed: int)
         events = world["us"][0].events
         await events.topic("order.placed", int).publish(1)
         await trio.sleep(3)
-        await events.retry("mail")
+        await events.retry("order.placed")
         await trio.sleep(3)
 
         # Adding the peering again doesn't start over either.
@@ -362,6 +363,7 @@ def test_a_cluster_starts_and_works_while_the_other_is_down(seed: int) -> None:
         eu, us = world["eu"], world["us"]
         await world.peer("eu", "us", services=["rate"], topics=["order.*"])
         us.crash(0, silent=True)
+        eu.crash(0)
         eu.restart(0)
         await eu.ready(within=10)
 
@@ -373,10 +375,10 @@ def test_a_cluster_starts_and_works_while_the_other_is_down(seed: int) -> None:
             await eu[0].call(rate.book, "abroad", cluster="us")
 
         us.restart(0)
-        await eu.wait_until(lambda: imported_health(world, "eu") == {"passing"})
+        await eu.wait_until(lambda: imported_health(world, "eu") == {"passing"}, 10)
         assert await eu[0].call(rate.book, "abroad", cluster="us") == "us"
 
         await eu.ask(0, "peering.remove", name="us")
-        await eu.wait_until(lambda: not imported_health(world, "eu"))
+        await eu.wait_until(lambda: not imported_health(world, "eu"), 10)
 
     run(scenario, seed, {"eu": (1, rate.service), "us": (1, rate.service)})
