@@ -440,6 +440,12 @@ class Gossip:
         """Return when this node last heard from each of the other members. Cost: O(n)."""
         return {entry.node_id: entry.heard_at for entry in self._state.other_entries()}
 
+    def round_trip(self, node_id: NodeId) -> float | None:
+        """Return the seconds that a quick probe of a member takes, if known. Thread-safe."""
+        entry = self._state.table.entries.get(node_id)
+        round_trips = None if entry is None else self._prober.round_trips.get(entry.boot)
+        return None if round_trips is None else round_trips.recent_min
+
     def probed_regularly(self) -> list[NodeId]:
         """Return the members that this node probes in every round. Cost: O(n)."""
         state = self._state

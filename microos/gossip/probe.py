@@ -38,10 +38,13 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=SAMPLES_MAX)
+        self.recent_min: float | None = None
+        """The lowest of the last 32 round-trip times. It is stored, so any thread may read it."""
 
     def add(self, rtt: float) -> None:
         """Record a round-trip time, in seconds."""
         self._samples.append(max(0.0, rtt))
+        self.recent_min = min(self._samples)
 
     @property
     def recent_max(self) -> float | None:

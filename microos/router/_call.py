@@ -615,7 +615,7 @@ def _is_hedge_due(encoded: EncodedCall, newest: RoutedAttempt, now: float) -> bo
     endpoint = encoded.endpoint
     if newest.is_orphaned:
         return bool(endpoint.candidates)  # Its own instance is no longer among them.
-    delay = endpoint.hedge_delay(encoded.call.deadline - newest.since)
+    delay = endpoint.hedge_delay(encoded.call.deadline - newest.since) + newest.distance
     is_overdue = now - newest.since >= delay and not newest.is_queued(now)
     return len(endpoint.candidates) > 1 and is_overdue
 

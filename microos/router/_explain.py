@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from microos._base.types import is_in_region
 from microos.discovery._instance import Instance
 from microos.router._breaker import NO_PENALTIES, CircuitState
 from microos.router._outliers import Outliers
 from microos.router._pick import SLOW_THRESHOLD, Candidate
+from microos.router._places import HOME
 from microos.router._state import RoutedEndpoint, RoutedService
 
 LOCAL_PREFERRED = "the instance in the caller's own process is preferred while it is no busier"
@@ -28,11 +28,13 @@ class Demotion(IntEnum):
     GOSSIP_SUSPECT = auto()
     REPORTED = auto()
     EJECTED = auto()
+    BROKEN_PLACE = auto()
     AVOIDED = auto()
     OVERLOADED = auto()
-    PROBATION = auto()
     SMALL_SHARE = auto()
-    REMOTE = auto()
+    AWAY = auto()
+    PROBATION = auto()
+    OTHER_ZONE = auto()
     WARNING = auto()
     NOT_ANNOUNCED = auto()
     NOT_LOCAL = auto()
@@ -90,13 +92,15 @@ class _Assessment(NamedTuple):
     """Every reason why the router would rather not pick the instance, with its explanation."""
     score: float
     """The instance's estimated load, so lower is better."""
+    distance: float
+    """The round-trip time to the instance's place."""
     is_recovering: bool
     """Whether the score includes the penalty for a circuit that has only just closed."""
 
-    def sort_key(self) -> tuple[int, float, str]:
-        """Rank by the most severe demotion, and let the score break ties."""
+    def sort_key(self) -> tuple[int, float, float, str]:
+        """Rank by the most severe demotion, and let the distance and the score break ties."""
         severity = max((demotion.severity for demotion in self.demotions), default=0)
-        return severity, self.score, self.candidate.node_id
+        return severity, self.distance, self.score, self.candidate.node_id
 
 
 def rank(endpoint: RoutedEndpoint, now: float) -> list[RankedCandidate]:
@@ -129,10 +133,12 @@ def _assess(endpoint: RoutedEndpoint, now: float) -> Iterator[_Assessment]:
         score = service.balancer.score(candidate, now) * penalties.get(candidate.node_id, 1.0)
         demotions = dict(_endpoint_demotions(endpoint, candidate, now))
         demotions.update(_health_demotions(service, candidate, instance, now))
-        demotions.update(_placement_demotions(service, instance))
+        demotions.update(_placement_demotions(service, candidate, instance))
         if candidate in passed_over:
             demotions[Demotion.NOT_LOCAL] = LOCAL_PREFERRED
-        yield _Assessment(candidate, demotions, score, is_recovering=candidate.node_id in penalties)
+        distance = service.distance(candidate.place)
+        is_recovering = candidate.node_id in penalties
+        yield _Assessment(candidate, demotions, score, distance, is_recovering)
 
 
 def _reasons(assessment: _Assessment, slowness: float) -> tuple[str, ...]:
@@ -152,7 +158,7 @@ def _passed_over_for_local(endpoint: RoutedEndpoint, now: float) -> list[Candida
     local = service.balancer.local
     if local is None:
         return []
-    rivals = list(endpoint.candidates)
+    rivals = [each for each in endpoint.candidates if each.place == HOME]
     split = service.matching_split({})
     if split is not None:
         # The local instance only competes for its own share of the split.
@@ -178,6 +184,12 @@ def _endpoint_demotions(endpoint: RoutedEndpoint, candidate: Candidate, now: flo
             wait = max(0.0, circuit.until - now)
             yield Demotion.CIRCUIT_OPEN, f"circuit open; next trial call in {wait:.1f} s"
         yield from _outlier_demotions(endpoint.outliers, candidate.node_id, now)
+
+    streak = endpoint.broken.streaks.get(candidate.place)
+    if streak is not None and streak.is_broken:
+        wait = max(0.0, streak.trial_at - now)
+        record = f"the last {streak.length} calls to {candidate.place or 'this region'} failed"
+        yield Demotion.BROKEN_PLACE, f"{record}; next trial call in {wait:.1f} s"
 
     # Internal endpoints aren't announced, so an unannounced endpoint may still exist.
     function = endpoint.name.rpartition(".")[2]
@@ -222,18 +234,22 @@ def _health_demotions(
         yield Demotion.AVOIDED, f"failed, slow or draining; avoided for {remaining:.1f} s"
 
 
-def _placement_demotions(service: RoutedService, instance: Instance) -> Demotions:
-    """Yield the demotions that result from traffic splits and zone-aware routing."""
+def _placement_demotions(
+    service: RoutedService, candidate: Candidate, instance: Instance
+) -> Demotions:
+    """Yield the demotions that result from traffic splits and from where an instance is."""
     split = service.matching_split({})
-    if split is not None:
+    if split is not None and not instance.cluster:
         rule = split.rule(instance)
         share = split.share(rule)
         if share < 0.5:
             subject = f"label {rule}" if "=" in rule else "this version"
             yield Demotion.SMALL_SHARE, f"{subject} receives {100 * share:g}% of traffic"
 
-    if service.near is not None:
-        if not is_in_region(instance.zone, service.zone):
-            yield Demotion.REMOTE, "in another region"
-        elif service.near.zone and instance.zone != service.zone:
-            yield Demotion.REMOTE, "in another zone"
+    if candidate.place == HOME:
+        if service.near is not None and instance.zone != service.zone:
+            yield Demotion.OTHER_ZONE, "in another zone"
+    elif len(service.places) > 1:
+        where = f"in {candidate.place}" if instance.cluster else "in another region"
+        distance = service.distance(candidate.place)
+        yield Demotion.AWAY, f"{where}, {1000 * distance:.0f} ms away" if distance else where

@@ -145,6 +145,10 @@ class HedgedRequest:
         is_failing = endpoint.outliers.is_known_to_fail(candidate.node_id)
         if (is_critical or is_failing) and not is_last_resort:
             return None
+        # So is another cluster, which would otherwise get every slow call of a healthy instance.
+        cluster = endpoint.service.instances[candidate.node_id].cluster
+        if cluster not in ("", self._request.attempt.instance.cluster) and not is_last_resort:
+            return None
         return candidate
 
     def _ended(self, hedge: RoutedAttempt, outcome: Outcome) -> None:

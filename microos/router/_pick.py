@@ -145,13 +145,16 @@ class Candidate:
     __slots__ = (
         "calls",
         "cap",
+        "distance",
         "failing_since",
         "is_gossip_suspect",
         "last_queue",
         "node_id",
         "oldest_at",
+        "place",
         "queue",
         "reported_at",
+        "round_trip",
         "service_time",
         "slowness",
         "slowness_at",
@@ -165,6 +168,13 @@ class Candidate:
         """Whether the instance's node is suspected by gossip, or several other nodes report the
         instance as failing. Such instances are picked last.
         """
+
+        # Where the instance is (`_places.py`).
+        self.place = ""
+        self.distance = 0.0
+        """The round-trip time to its place when it was last called, or 0 if that is home."""
+        self.round_trip = math.inf
+        """The shortest time that a call to it has spent outside the handler. Unused at home."""
 
         # What the instance has reported about its load.
         self.queue = 0.0
@@ -427,7 +437,7 @@ class LoadBalancer:
             * averages.service_time
             * (1.0 + candidate.queue / candidate.cap)
         )
-        is_late = now - since > LATE_MIN + LATE_FACTOR * expected
+        is_late = now - since > LATE_MIN + candidate.distance + LATE_FACTOR * expected
         if is_late and not averages.backlogs[candidate.node_id].explains_wait(since, now):
             self.failed(candidate, now)
 

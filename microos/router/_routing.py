@@ -13,7 +13,7 @@ from microos._base import limits, shared_state
 from microos._base.telemetry.durations import CallDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.telemetry.trace_context import RemoteParent
-from microos._base.types import is_in_region
+from microos._base.types import NodeId, is_in_region
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.outgoing import CallerStreams
 from microos._kernel.execution.handle import run_inline
@@ -280,7 +280,8 @@ class Routing:
 
     def oldest_version(self, service: str) -> str | None:
         """Return a service's established version, even if this node never calls it."""
-        return oldest_version({each.version for each in self._discovery.instances(service)})
+        instances = self._discovery.instances(service)
+        return oldest_version({each.version for each in instances if not each.cluster})
 
     # Services and endpoints.
 
@@ -384,6 +385,7 @@ class Routing:
     def _create_service(self, name: str) -> RoutedService:
         service = RoutedService(name, self._kernel.node_id, self.random, self._attempt_durations)
         service.has_state = self._has_state
+        service.round_trip = self._round_trip
         self._services[name] = service
         service.was_known = name in self._seen_services
         service.known_services = self._seen_services
@@ -392,6 +394,9 @@ class Routing:
         service.splits = self._splits_for(name)
         self._update(service)
         return service
+
+    def _round_trip(self, node_id: NodeId) -> float | None:
+        return self._kernel.members.gossip.core.round_trip(node_id)
 
     def _evict_idle_endpoint(self) -> None:
         """Evict an endpoint with no calls in flight if the endpoint cache is full."""

@@ -54,6 +54,11 @@ class InstanceSelector(msgspec.Struct, frozen=True):
         for name, value in self.labels.items():
             require_str(f"the label {name!r}", value)
 
+    @property
+    def may_go_anywhere(self) -> bool:
+        """Whether the last fallback is any instance, in any cluster."""
+        return self is ANY if self.fallback is None else self.fallback.may_go_anywhere
+
     def includes(self, instance: Instance) -> bool:
         """Return whether the instance matches every criterion."""
         if self.node is not None and self.node not in (instance.name, instance.node):

@@ -16,6 +16,8 @@ that one outcome to the metrics, to outlier detection and to canary analysis.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from math import inf
 from types import MappingProxyType
 from typing import Literal, NamedTuple
 
@@ -29,7 +31,7 @@ from microos._base.fields import closest_name
 from microos._base.telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import RecordedSpan
-from microos._base.types import NodeId, RandomSource, is_in_region
+from microos._base.types import NodeId, RandomSource
 from microos._kernel.readiness import AWAITING_STATE
 from microos.discovery._instance import Instance
 from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
@@ -50,6 +52,7 @@ from microos.router._budget import RetryBudget
 from microos.router._outliers import InstanceEjected, Outliers
 from microos.router._overload import InstanceQueue
 from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
+from microos.router._places import HOME, BrokenPlaces, place_of
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._retry import has_declined, lacks_endpoint, refuses_repeats
 from microos.router._selection import ANY, OWN_CLUSTER, InstanceSelector
@@ -93,14 +96,21 @@ UPSTREAM_ERRORS = (NoQuorumError, NoMemberError, CircuitOpenError)
 
 
 class LocalityPreference(NamedTuple):
-    """The usable instances in this node's region and zone, for zone-aware routing."""
+    """The usable instances in this node's zone, for zone-aware routing."""
 
-    region: Mapping[str, None]
-    """The instances in our region, or all of them if our zone doesn't name a region."""
     zone: Mapping[str, None]
     """The instances in our zone."""
     share: float
     """The fraction of calls that are routed within our zone."""
+
+
+class Obstacle:
+    """What may keep a call from an instance. If every place has one, the lowest is accepted."""
+
+    NONE = 0
+    FULL = 1
+    FAILING = 2
+    DOWN = 3
 
 
 NO_NODES: Mapping[str, None] = MappingProxyType({})
@@ -154,7 +164,11 @@ class RoutedService:
         self.zone = ""
         """This node's zone, or an empty string if it has none."""
         self.near: LocalityPreference | None = None
-        """The instances in our region and zone, or None if locality doesn't affect routing."""
+        """The instances in our zone, or None if that doesn't affect routing."""
+        self.places: dict[str, list[Candidate]] = {}
+        """The instances in each place (`_places.py`)."""
+        self.round_trip: Callable[[NodeId], float | None] = lambda _: None
+        """Returns the round-trip time to a node, if gossip has measured it."""
         self.splits: tuple[TrafficSplit, ...] = ()
         """The service's traffic splits, in order of precedence."""
         self.oldest_version: str | None = None
@@ -180,8 +194,9 @@ class RoutedService:
         self.options = options
         self.failing = failing
         self.zone = zone
+        own = [each for each in instances if not each.cluster]
         if zone:
-            self.near = _locality_preference(instances, failing, zone, callers_in_zone)
+            self.near = _locality_preference(own, failing, zone, callers_in_zone)
         else:
             self.near = None
         self.balancer.callers = callers
@@ -190,13 +205,17 @@ class RoutedService:
         recovered = [each.node for each in instances if self._starts_afresh(each)]
         self.instances = {each.node: each for each in instances}
         self.unhealthy = {each.node: each.health for each in instances if each.health != "passing"}
-        self.oldest_version = oldest_version({each.version for each in instances})
+        self.oldest_version = oldest_version({each.version for each in own})
         if instances:
             self.was_known = True
 
         # The balancer picks these last: nodes that gossip doubts, or that others report as failing.
         suspects = {each.node for each in instances if each.state != "alive"} | failing.keys()
         removed = self.balancer.sync([(each.node, each.node in suspects) for each in instances])
+        self.places = {}
+        for candidate in self.balancer.candidates:
+            candidate.place = place_of(self.instances[candidate.node_id], zone)
+            self.places.setdefault(candidate.place, []).append(candidate)
 
         # Failures from before an instance's recovery no longer reflect its health, so
         # the balancer forgets them, and the endpoints discard its circuits as if it had left.
@@ -213,6 +232,25 @@ class RoutedService:
             is_back = before.health == "critical" and instance.health == "passing"
             return is_back or (before.url, before.version) != (instance.url, instance.version)
         return instance.reachable and not before.reachable
+
+    def distance(self, place: str) -> float:
+        """Return the round-trip time to a place. An unknown one is 0, so that calls measure it."""
+        if place == HOME:
+            return 0.0
+        shortest = inf
+        for each in self.places.get(place, ()):
+            instance = self.instances[each.node_id]
+            # A client without services only probes a few members.
+            probed = instance.latency if instance.cluster else self.round_trip(each.node_id)
+            shortest = min(shortest, probed or each.round_trip)
+        return shortest if shortest < inf else 0.0
+
+    def by_cluster(self, candidates: Sequence[Candidate]) -> dict[str, list[Candidate]]:
+        """Group instances by cluster, where our own is the empty string."""
+        groups: dict[str, list[Candidate]] = {}
+        for each in candidates:
+            groups.setdefault(self.instances[each.node_id].cluster, []).append(each)
+        return groups
 
     def matching_split(self, metadata: Mapping[str, str]) -> TrafficSplit | None:
         """Return the traffic split that applies to calls with this metadata, if any."""
@@ -235,23 +273,22 @@ def _locality_preference(
 ) -> LocalityPreference | None:
     """Determine which instances are local to a zone, and how much traffic should stay there.
 
-    Calls are routed to another region only if the local region has no usable instance. Within the
-    region, all calls stay in the caller's zone as long as that zone's share of the instances is at
-    least as large as its share of the callers. Otherwise, the excess traffic spills over to other
-    zones.
+    Within the region, all calls stay in the caller's zone as long as that zone's share of the
+    instances is at least as large as its share of the callers. Otherwise, the excess traffic spills
+    over to other zones.
 
     Source: Envoy, zone-aware routing.
     """
     healthy = [each for each in instances if each.state == "alive" and each.health != "critical"]
     usable = [each for each in healthy if each.node not in failing]
-    in_region = {each.node: None for each in usable if is_in_region(each.zone, zone)}
+    in_region = [each for each in usable if place_of(each, zone) == HOME]
     in_zone = {each.node: None for each in usable if each.zone == zone}
-    # Preferring a group makes no difference if it holds all of the instances, or none.
-    if all(len(group) in (0, len(usable)) for group in (in_region, in_zone)):
+    # Preferring the zone makes no difference if it holds all of the instances, or none.
+    if len(in_zone) in (0, len(usable)):
         return None
     instances_in_zone = len(in_zone) / len(in_region)
     share = min(1.0, instances_in_zone / callers_in_zone)
-    return LocalityPreference(in_region, in_zone, share)
+    return LocalityPreference(in_zone, share)
 
 
 def _least_tried(candidates: Sequence[Candidate], tried: Mapping[str, bool]) -> Sequence[Candidate]:
@@ -303,6 +340,7 @@ class RoutedEndpoint:
         self.averages = EndpointLatency()
         """The mean handler time and round-trip time, across all instances."""
         self.outliers = Outliers(random, report)
+        self.broken = BrokenPlaces(random)
         self.overloaded: dict[str, InstanceQueue] = {}
         """The backlogs that have recently overflowed, keyed by node ID. Usually empty."""
 
@@ -393,6 +431,9 @@ class RoutedEndpoint:
         announcing = [
             each for each in eligible if self.function in instances[each.node_id].endpoints
         ]
+        if all(instances[each.node_id].cluster for each in announcing):
+            # Another cluster mustn't capture an internal endpoint's calls by announcing its name.
+            announcing += self.service.by_cluster(eligible).get("", ())
         # If all have rejected the endpoint, they remain candidates, and `is_missing` detects that.
         candidates = announcing or eligible or possible
         if len(candidates) == len(all_candidates):
@@ -420,6 +461,7 @@ class RoutedEndpoint:
         }
         self.candidates = self._find_candidates()
         self._read_options()
+        self.broken.keep_only(self.service.places)
         for node in removed:
             self.outliers.forget(node)
             self.overloaded.pop(node, None)
@@ -464,8 +506,14 @@ class RoutedEndpoint:
             node: None for node, options in self._options.items() if not options.idempotent
         }
         """The nodes that must not get a call which may have run already."""
-        timeouts = tuple(dict.fromkeys(each.timeout for each in self._options.values()))
+        usual = (self._options.get(node) for node in self._usual_nodes(self.candidates))
+        self._usual_options = [each for each in usual if each is not None]
+        timeouts = tuple(dict.fromkeys(each.timeout for each in self._usual_options))
         self._timeouts = timeouts or (None,)
+
+    def _usual_nodes(self, candidates: Sequence[Candidate]) -> list[NodeId]:
+        """Leave out imported instances, whose options mustn't change the calls that stay here."""
+        return [each.node_id for each in self.service.by_cluster(candidates).get("", candidates)]
 
     def default_timeout(self, selector: InstanceSelector | None, fallback: float) -> float:
         """Return the longest timeout among the instances that a call may reach.
@@ -474,20 +522,20 @@ class RoutedEndpoint:
             fallback: The timeout of an instance that declares none.
         """
         timeouts = self._timeouts
-        if len(timeouts) == 1:
+        if len(timeouts) == 1 and (selector is None or not selector.cluster):
             return timeouts[0] or fallback
         if selector is not None:
             with shared_state.lock:
-                nodes = [each.node_id for each in self.selected(selector)]
+                nodes = self._usual_nodes(self.selected(selector))
             selected = tuple(self._options.get(node, DEFAULT_OPTIONS).timeout for node in nodes)
             timeouts = selected or timeouts
         return max(timeout or fallback for timeout in timeouts)
 
     def is_idempotent(self, claim: bool | None) -> bool:
-        """Return whether a call may be repeated wherever it goes, given its stub's `idempotent`."""
-        if self.not_idempotent:
+        """Return whether a call may be repeated in our cluster, given its stub's `idempotent`."""
+        if not all(each.idempotent for each in self._usual_options):
             return False
-        return bool(self._options) if claim is None else claim
+        return bool(self._usual_options) if claim is None else claim
 
     def is_idempotent_on(self, instance: Instance, claim: bool | None) -> bool:
         """Like `is_idempotent`, but for one instance. Warn once if it contradicts the stub."""
@@ -604,6 +652,9 @@ class RoutedEndpoint:
         avoided: Collection[str] = ()
         if (self.outliers.probations or self.outliers.reported) and self.circuits is not None:
             avoided = self.outliers.draw_avoided(_affinity(key, selector), now)
+        broken: Collection[str] = ()
+        if self.broken.streaks and self.circuits is not None:
+            broken = self.broken.draw_avoided(now)
         is_degraded = service.unhealthy or self._unhealthy_circuits or avoided
         usable: Sequence[Candidate]
         if self.candidates and not (is_restricted or is_degraded):
@@ -613,13 +664,17 @@ class RoutedEndpoint:
         else:
             if avoided and selector is not None and self._must_fall_back(selector, avoided):
                 selector = selector.fallback
-            usable = self._usable(now, selector, tried, declined)
+            obstacle = partial(self._obstacle, now, key, avoided, broken)
+            usable = self._usable(now, selector, tried, declined, obstacle)
             if not usable:
                 return None
-            if avoided:
-                usable = self._without_outliers(usable, avoided)
             penalties = NO_PENALTIES if self.circuits is None else self.circuits.penalties(now)
 
+        # The place comes before the finer preferences, none of which is a reason to leave home.
+        if len(service.places) > 1:
+            usable = self._in_best_place(usable, now, key, selector, avoided, broken)
+        if avoided:
+            usable = self._without_outliers(usable, avoided)
         if self.overloaded and len(usable) > 1:
             usable = self._without_overloaded(usable, now, is_keyed=key is not None)
 
@@ -630,7 +685,7 @@ class RoutedEndpoint:
             # This precedes the zone and local preferences, which differ from caller to caller.
             return service.balancer.by_key(usable, now, key)
         if service.near is not None:
-            usable = self._nearest(usable, service.near, now)
+            usable = self._in_zone(usable, service.near, now)
         # Our own instance is considered after every restriction, so it can't override any of them.
         # Once it has failed the call, it has to compete like the others.
         local = self.preferred_local(usable, now)
@@ -640,6 +695,63 @@ class RoutedEndpoint:
             # This halves the traffic to instances with a health warning.
             usable = self._without_warnings(usable)
         return self._pick(usable, now, penalties)
+
+    def _in_best_place(
+        self,
+        usable: Sequence[Candidate],
+        now: float,
+        key: str | None,
+        selector: InstanceSelector | None,
+        avoided: Collection[str],
+        broken: Collection[str],
+    ) -> Sequence[Candidate]:
+        """Narrow the candidates down to the nearest place that can take the call."""
+        service = self.service
+        for best in usable:  # This is the common case, which needs no distances.
+            if best.place == HOME and not self._obstacle(now, key, avoided, broken, best):
+                break
+        else:
+            distances = {place: service.distance(place) for place in service.places}
+            obstacle = partial(self._obstacle, now, key, avoided, broken)
+            best = min(usable, key=lambda c: (obstacle(c), c.place != HOME, distances[c.place]))
+
+        if key is None or service.instances[best.node_id].cluster:
+            chosen = [each for each in usable if each.place == best.place]
+        else:  # A key reaches the same instance from every region.
+            chosen = service.by_cluster(usable)[""]
+        # A call that has no choice isn't a trial, or bad ones could keep all others from returning.
+        has_choice = len(chosen) < len(usable) or selector is None or selector.may_go_anywhere
+        if self.broken.streaks and has_choice:
+            self.broken.chosen(best.place, now)
+        return chosen
+
+    def _obstacle(
+        self,
+        now: float,
+        key: str | None,
+        avoided: Collection[str],
+        broken: Collection[str],
+        candidate: Candidate,
+    ) -> int:
+        """Return what would make a call go to another place, rather than to this instance."""
+        node_id = candidate.node_id
+        if not self._is_healthy(candidate) or self._is_silent(candidate, now):
+            return Obstacle.DOWN
+        is_ejected = node_id in avoided and self.outliers.is_known_to_fail(node_id)
+        if is_ejected or candidate.place in broken:
+            return Obstacle.FAILING
+        backlog = self.overloaded.get(node_id)
+        if backlog is not None and backlog.is_avoided(now, is_keyed=key is not None):
+            return Obstacle.FULL
+        return Obstacle.NONE
+
+    def _is_silent(self, candidate: Candidate, now: float) -> bool:
+        """Return whether an instance is suspect, other than for a slow call among answered ones."""
+        if not self.service.balancer.is_suspect(candidate, now):
+            return False
+        overdue = now - candidate.distance - self.fair_timeout(is_imposed=True)
+        sent = [since for since, _ in candidate.calls.values()]
+        return not sent or any(candidate.reported_at <= since < overdue for since in sent)
 
     def choose_with_room(
         self,
@@ -721,6 +833,8 @@ class RoutedEndpoint:
         node_id = candidate.node_id
         instance = service.instances[node_id]
         permit = None if self.circuits is None else self.circuits.begin(node_id, now)
+        if candidate.place:
+            candidate.distance = service.distance(candidate.place)
         number = service.balancer.sent(candidate, self.averages, now)
         backlog = self.averages.backlogs[node_id]
         if self.outliers.probations:
@@ -759,6 +873,7 @@ class RoutedEndpoint:
         selector: InstanceSelector | None,
         tried: Mapping[str, bool],
         declined: Mapping[str, None],
+        obstacle: Callable[[Candidate], int],
     ) -> Sequence[Candidate]:
         """Narrow the candidates down by selector, circuit, health and earlier attempts.
 
@@ -774,14 +889,17 @@ class RoutedEndpoint:
         else:
             selector = self._selector_or_fallback(selector, now, tried, declined)
             selected = self.selected(selector)
+            if (selector.split or selector.is_binding) and len(self.service.places) > 1:
+                selected += self._imported_beyond_split(selector, now, tried, obstacle)
             if not selected:
                 raise self._no_match_error(selector)
 
         # Circuits come before the remaining filters, because panic mode depends on what fraction
-        # of all the selected instances have an open one.
+        # of a cluster's selected instances have an open one.
         usable: Sequence[Candidate] = selected
         if self.circuits is not None and self.circuits.unhealthy:
-            usable = self.circuits.usable(selected, now)
+            clusters = self.service.by_cluster(selected).values()
+            usable = [each for group in clusters for each in self.circuits.usable(group, now)]
             if not usable:
                 wait = self.circuits.retry_after(selected, now)
                 raise self._circuit_open_error(len(selected), wait)
@@ -795,6 +913,23 @@ class RoutedEndpoint:
         if tried:
             usable = _least_tried(usable, tried)
         return usable
+
+    def _imported_beyond_split(
+        self,
+        selector: InstanceSelector,
+        now: float,
+        tried: Mapping[str, bool],
+        obstacle: Callable[[Candidate], int],
+    ) -> tuple[Candidate, ...]:
+        """Return the imported instances, unless one with a share of the split can take the call."""
+        if not selector.may_go_anywhere:
+            return ()
+        own = self.selected(selector if selector.is_binding else selector.fallback)
+        usable = own if self.circuits is None else self.circuits.usable(own, now)
+        if any(each.node_id not in tried and not obstacle(each) for each in usable):
+            return ()
+        instances = self.service.instances
+        return tuple([each for each in self.candidates if instances[each.node_id].cluster])
 
     def _selector_or_fallback(
         self,
@@ -842,19 +977,18 @@ class RoutedEndpoint:
         is_critical = self.service.unhealthy.get(candidate.node_id) == "critical"
         return not (is_critical or candidate.is_gossip_suspect)
 
-    def _nearest(
+    def _in_zone(
         self, candidates: Sequence[Candidate], near: LocalityPreference, now: float
     ) -> Sequence[Candidate]:
         """Narrow the candidates down to this node's zone.
 
         For calls that spill over, return the candidates in the region's other zones instead. If
-        every instance in the region is suspect, return all candidates.
+        every instance is suspect, return all candidates.
         """
         stays_in_zone = self._random.random() < near.share
         is_suspect = self.service.balancer.is_suspect
-        in_region = [each for each in candidates if each.node_id in near.region]
         healthy = [
-            each for each in in_region if not (each.is_gossip_suspect or is_suspect(each, now))
+            each for each in candidates if not (each.is_gossip_suspect or is_suspect(each, now))
         ]
         if stays_in_zone:
             preferred = [each for each in healthy if each.node_id in near.zone]
@@ -991,6 +1125,11 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         """Whether the instance has left the service catalog since the request was sent."""
         return self.node_id not in self._endpoint.service.instances
 
+    @property
+    def distance(self) -> float:
+        """The round-trip time to the instance's place."""
+        return self._candidate.distance
+
     def is_queued(self, now: float) -> bool:
         """Return whether the instance's overload explains why there has been no response."""
         return self._backlog.explains_wait(self.since, now)
@@ -1015,6 +1154,11 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             averages.add_latency(now - self.since, now)
             service.balancer.record_response(candidate, averages, load, now)
             self._record_completion(load, now)
+            if candidate.place and load is not None:
+                # The "service time" of an HTTP request already includes the network.
+                handler_time = 0.0 if self._endpoint.function == "*" else load.service_us * 1e-6
+                round_trip = max(0.0, now - self.since - handler_time)
+                candidate.round_trip = min(candidate.round_trip, round_trip)
 
         if self._permit is not None:
             self._permit.succeeded(now)
@@ -1031,6 +1175,10 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         self._is_settled = True
         self._backlog.overflowed(now, was_shed=was_shed)
         self._endpoint.overloaded[self.node_id] = self._backlog
+        if self.instance.cluster:
+            # The other forwarders lead to the same queue, and would waste the call's only retry.
+            for each in self._endpoint.service.places.get(self._candidate.place, ()):
+                self._endpoint.overloaded[each.node_id] = self._backlog
         self.record_duration(error, now)
         for split in self._endpoint.service.splits:
             self._count_for_version(split, "overloaded")
@@ -1118,7 +1266,9 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     def record_evidence(self, error: MicroosError | None, now: float) -> None:
         """Count an outcome for or against the instance and its version."""
         endpoint = self._endpoint
-        if error is None and not (endpoint.outliers.probations or endpoint.service.splits):
+        place = self._candidate.place
+        is_compared = endpoint.outliers.probations or endpoint.service.splits
+        if error is None and not is_compared and place not in endpoint.broken.streaks:
             return  # The common case, in which nothing is being compared.
         evidence = _evidence_of(error, endpoint.name)
         if evidence is None:
@@ -1128,6 +1278,10 @@ class RoutedAttempt(msgspec.Struct, eq=False):
                 self._count_for_version(split, evidence)
             if self._has_peers():
                 self._count_for_instance(evidence, error, now)
+            if evidence == "works":
+                endpoint.broken.succeeded(place)
+            elif evidence in ("fails", "mismatch") and len(endpoint.service.places) > 1:
+                endpoint.broken.failed(place, now)
 
     def _count_for_instance(
         self, evidence: Evidence, error: MicroosError | None, now: float
@@ -1154,6 +1308,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         if endpoint.circuits is None or self.is_orphaned:
             return False
         selector = self._selector
+        if selector is not None and selector.cluster:
+            return False  # Such calls may have better input, which would make home look worse.
         is_pinned = selector is not None and selector.fallback is None
         return not is_pinned or len(endpoint.selected(selector)) > 1
 
@@ -1168,7 +1324,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             return
         rule = split.rule(self.instance)
         instances = endpoint.service.instances
-        if all(split.rule(instances[each.node_id]) == rule for each in endpoint.candidates):
+        own = endpoint.service.by_cluster(endpoint.candidates).get("", ())
+        if all(split.rule(instances[each.node_id]) == rule for each in own):
             return  # No other version serves this endpoint, so there is nothing to compare.
 
         tally = split.tally(endpoint.function, rule)

@@ -428,7 +428,22 @@ def test_calls_leave_their_region_only_without_a_usable_instance() -> None:
     assert chosen(shop_at("eu/a", critical=(0,))) == {1}
     assert chosen(shop_at("eu/a", critical=(0, 1))) == {2, 3, 4, 5}
     assert chosen(shop_at("eu/c")) == {0, 1}
-    assert chosen(shop_at("asia/a")) == {0, 1, 2, 3, 4, 5}
+
+
+@pytest.mark.parametrize(("round_trips", "nearest"), [((0.25, 0.08), "us"), ((0.08, 0.25), "eu")])
+def test_calls_measure_the_distances_that_gossip_does_not_know(
+    round_trips: tuple[float, float], nearest: str
+) -> None:
+    shop = shop_at("asia/a")
+    regions = []
+    for _ in range(20):
+        number = shop.choose()
+        regions.append(ZONES[number].partition("/")[0])
+        attempt = shop.buy.begin(shop.service.balancer.candidates[number], shop.now)
+        shop.now += round_trips[regions[-1] == "us"]
+        attempt.record_response(IDLE, shop.now)
+
+    assert set(regions[2:]) == {nearest}
 
 
 def test_calls_from_an_overloaded_region_spill_over_to_another_one() -> None:
