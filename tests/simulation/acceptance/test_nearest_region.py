@@ -49,8 +49,8 @@ class Regions:
         async def prepared(cluster: Cluster) -> None:
             for machine, region in enumerate(self.regions):
                 one_way = ROUND_TRIPS[region] * MILLISECOND // 2
-                cluster.rules._distances["n0", f"n{machine}"] = one_way
-                cluster.rules._distances[f"n{machine}", "n0"] = one_way
+                cluster.rules.distances["n0", f"n{machine}"] = one_way
+                cluster.rules.distances[f"n{machine}", "n0"] = one_way
             await cluster.ready(60.0)
             count = len(self.regions) - 1
             await cluster.wait_until(
