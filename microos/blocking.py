@@ -253,6 +253,9 @@ class LazyNode:
         hosting = handle_of(hosting_node.get())
         if hosting is None or not self._services:
             return False
+        # Two proxies may host the same service in different clusters.
+        if any(handle_of(each._latest) is hosting for each in list(lazy_nodes) if each is not self):
+            return False
         return self._services[0] in features_of(hosting).host.services
 
     def _open(self) -> None:

@@ -174,6 +174,7 @@ class Kernel:
             self.tasks.portal.marshal(self.denials.report),
             is_known=not is_encrypted,
             has_account=bool(self.settings.auth.client_id),
+            cluster=lambda: f"{self.settings.cluster}:{local.cluster_id.hex()}",
         )
 
     def _create_member_role(self, parts: GroupParts, current: CurrentGroup) -> RaftRole:

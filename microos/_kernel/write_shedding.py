@@ -65,10 +65,11 @@ def rejection_deadline(deadline: float, now: float) -> float:
     if write is None or write.shedder is None:
         return inf
     handler = current_deadline.get()
+    time_left = inf if handler is None else handler.time_left()
     # A handler that writes after its deadline is cleaning up, and nothing will cancel that write.
-    if handler is None or handler.deadline <= now:
+    if time_left <= 0.0:
         return deadline
-    return min(deadline, handler.deadline)
+    return min(deadline, now + time_left)
 
 
 def _overloaded(kind: str) -> OverloadedError:

@@ -468,7 +468,7 @@ class Node(NodeHandle):
         consumer_groups = None
         worker = None
         # If `open` has returned before the hooks, the caller may be about to use their resources.
-        is_called_by_hook = hosting_node.get() is not None
+        is_called_by_hook = handle_of(hosting_node.get()) is self
         if features.host.has_postponed_hooks and not is_called_by_hook:
             with clock.timeout_at(deadline):
                 await features.host.serving.wait()

@@ -471,6 +471,7 @@ class _TaskProcess:
 
         setup = self._setup
         clock = SystemClock()
+        clock.now()  # This binds it to our loop, so that the tasks' threads can read it too.
         portal = Portal(spawn_task)
         runner = HandlerRunner(BlockingFrontEnd(portal, 1, self._observe), node=None)
         handlers = serve_endpoints(

@@ -90,7 +90,11 @@ class TokenIssuer:
         log.state_machine.is_trusted = self._is_trusted
         self.rejections = RejectionAuditor(kernel, log)
         self.tokens = tokens.TokenCodec(
-            log.state_machine, issuer_name=self.name, services=services, wall=self._clock.wall
+            log.state_machine,
+            issuer_name=self.name,
+            services=services,
+            wall=self._clock.wall,
+            cluster=kernel.access.cluster,
         )
         self.provider: ExternalProvider | None = None
         """Verifies the tokens of the external provider, if one is configured."""

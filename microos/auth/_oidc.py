@@ -20,6 +20,7 @@ from math import inf
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.codec import DECODE_ERRORS
@@ -65,6 +66,7 @@ class ExternalProvider:
         self._telemetry = kernel.telemetry
         self._rejections = rejections
         self._clock = kernel.runtime.clock
+        self._cluster = kernel.access.cluster
         self._on_keys_changed = on_keys_changed
         self._mapper = ClaimMapper(self.settings)
 
@@ -138,6 +140,7 @@ class ExternalProvider:
             identity = self._mapper.identity(
                 signed.header, signed.claims, token, self._clock.wall()
             )
+            identity = replace(identity, cluster=self._cluster())
             if len(self._identities) >= limits.DECISIONS_MAX:
                 del self._identities[next(iter(self._identities))]
             self._identities[token] = identity

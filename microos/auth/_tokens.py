@@ -195,6 +195,7 @@ class TokenCodec:
         issuer_name: A function that returns this cluster's issuer name.
         services: This process's services, which are the audiences that it accepts.
         wall: A function that returns the current Unix time.
+        cluster: A function that returns the value for `Identity.cluster`.
     """
 
     def __init__(
@@ -203,11 +204,13 @@ class TokenCodec:
         issuer_name: Callable[[], str],
         services: Collection[str],
         wall: Callable[[], float],
+        cluster: Callable[[], str] = str,
     ) -> None:
         self._state_machine = state_machine
         self._issuer_name = issuer_name
         self._services = services
         self._wall = wall
+        self._cluster = cluster
 
         self._signed: dict[str, _SignedToken] = {}
         """The tokens whose signature has been verified, oldest first."""
@@ -372,6 +375,7 @@ class TokenCodec:
             held=held,
             holder=claims.cnf.node,
             is_service=claims.cnf.service,
+            cluster=self._cluster(),
         )
 
     def _remember_signature(self, token: str, signed: _SignedToken) -> None:

@@ -288,7 +288,7 @@ class CallDispatcher:
             raise ValueError(f"{contract.name}: the timeout must be positive, got {timeout!r}")
         outer = current_deadline.get()
         if outer is not None and outer.deadline < inf:
-            remaining = outer.deadline - now
+            remaining = outer.time_left()
             timeout = min(timeout, remaining - max(MARGIN_MIN, MARGIN_RATIO * remaining))
             if timeout <= 0.0:
                 raise UnavailableError(

@@ -403,7 +403,7 @@ class _EndpointServer:
         )
 
         # Run the handler in the cheapest way that this endpoint allows.
-        with call_context(self._initial_node, call), self._sentry_scope():
+        with call_context(self._initial_node, call, self._scheduler.now), self._sentry_scope():
             try:
                 if self._has_streams or incoming.flags & STREAMS:
                     self._endpoint.check_streams(incoming.flags)
@@ -628,7 +628,7 @@ class _EndpointServer:
         else:
             arguments = call.arguments
 
-        with call_context(self._runner.node, current):
+        with call_context(self._runner.node, current, self._scheduler.now):
             return await call._run(*arguments)
 
     def _keyword_values(self, call: HandlerCall) -> list[Any]:
@@ -767,7 +767,7 @@ async def _run_as_call(
         attempt=1,
         endpoint=f"{declared.service}.{declared.name}",
     )
-    with call_context(node, call):
+    with call_context(node, call, clock.now):
         value = await function(*arguments)
     require_awaited(call.endpoint, value)
     return value

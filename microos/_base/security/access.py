@@ -132,6 +132,8 @@ class Identity(msgspec.Struct, frozen=True):
     """The ID of the only node that can use the token, or an empty string if any bearer can."""
     is_service: bool = False
     """Whether the holder is calling with a service's account, rather than with a user's."""
+    cluster: str = ""
+    """The label and ID of the cluster that verified the token. No other cluster is sent it."""
 
     def __repr__(self) -> str:
         return f"<Identity {self.name}: {' '.join(sorted(self.scopes)) or 'no scopes'}>"
@@ -484,6 +486,7 @@ class Authorizer:
         observe: Called with each `AccessDenied` event.
         is_known: False if the policy has yet to be loaded from the cluster.
         has_account: Whether this process's service has an account of its own.
+        cluster: Returns the value for `Identity.cluster`. Any thread may call it.
     """
 
     def __init__(
@@ -493,8 +496,10 @@ class Authorizer:
         *,
         is_known: bool = True,
         has_account: bool = False,
+        cluster: Callable[[], str] = str,
     ) -> None:
         self.source = source
+        self.cluster = cluster
         self._observe = observe
         self.authority = TokenAuthority()
         """Verifies tokens. It knows no accounts until `register_authority` replaces it."""
@@ -871,4 +876,12 @@ class Authorizer:
             return ""
         if identity.audience and service not in identity.audience:
             return ""
-        return identity.token
+        return self.token_of(identity)
+
+    def token_of(self, identity: Identity) -> str:
+        """Return an identity's token, or an empty string if it belongs to another cluster.
+
+        A process may have nodes in two clusters, and one could replay the token against the other.
+        """
+        # A prefix is enough, because a node may verify tokens before it knows its cluster's ID.
+        return identity.token if self.cluster().startswith(identity.cluster) else ""

@@ -597,6 +597,15 @@ class SpanRecorder:
         parent_id = outer.id
         if external is not None and external.trace == trace.id:
             parent_id = external.span  # The other tracer may have opened a span inside of ours.
+        if trace.recorder is not self:
+            # The outer span belongs to another node in this process. As part of its `LocalTrace`,
+            # our span would start on our clock and end on that node's.
+            parent = RemoteParent(
+                trace.id, parent_id, trace.is_sampled, trace.propagated, trace.random_flag
+            )
+            root = self.received(kind, name, parent, fields, durations)
+            root.trace.is_internal = trace.is_internal
+            return root
         span_id = next(self._ids)
         return RecordedSpan(trace, parent_id, kind, name, fields, durations, span_id, self.now())
 

@@ -78,7 +78,8 @@ class ClusterQuery(Generic[T]):
         who = actor.get()
         is_admin_command = who is not None and who.is_command and who.kind != "exempt"
         flags = command_flags()
-        token = "" if who is None or who.identity is None else who.identity.token
+        identity = None if who is None else who.identity
+        token = "" if identity is None else self._kernel.access.token_of(identity)
 
         async def ask_node(node: GossipMember, deadline: float) -> T:
             if is_admin_command and not node.is_client:

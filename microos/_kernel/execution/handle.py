@@ -42,15 +42,28 @@ callers hold (`rpc/lanes.py`).
 
 
 class HandlerDeadline:
-    """The deadline of the running handler."""
+    """The deadline of the running handler.
 
-    __slots__ = ("deadline",)
+    Args:
+        now: Reads the clock of the handler's node, from any thread.
+    """
 
-    def __init__(self, deadline: float) -> None:
+    __slots__ = ("_now", "deadline")
+
+    def __init__(self, deadline: float, now: Callable[[], float]) -> None:
+        self._now = now
         self.deadline = deadline
         """The deadline, according to the node's clock. It is reset to `inf` when the handler
         returns, so that it no longer applies to any background tasks that the handler spawned.
         """
+
+    def time_left(self) -> float:
+        """Return the seconds until the deadline, which are negative once it has passed.
+
+        Never compare `deadline` with your own clock instead. The handler may be using a second
+        node, whose clock differs by hours.
+        """
+        return self.deadline - self._now()
 
 
 current_deadline: ContextVar[HandlerDeadline | None] = ContextVar("current_deadline", default=None)

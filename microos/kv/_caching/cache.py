@@ -260,8 +260,7 @@ class CacheLookup:
         handler = current_deadline.get()
         if handler is None:
             return inf
-        time_left = handler.deadline - self._clock.now()
-        return max(at_least, STORE_TIME_RATIO * time_left)
+        return max(at_least, STORE_TIME_RATIO * handler.time_left())
 
     def _read_timeout(self) -> float:
         return min(self._store_time(), self._cache.kernel.settings.kv.timeout)

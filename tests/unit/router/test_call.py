@@ -379,7 +379,7 @@ async def test_the_deadline_of_a_handler_limits_its_calls(
     left: float, expected: float, autojump_clock: MockClock
 ) -> None:
     kernel = FakeKernel(range(1, 2))
-    token = current_deadline.set(HandlerDeadline(trio.current_time() + left))
+    token = current_deadline.set(HandlerDeadline(trio.current_time() + left, trio.current_time))
 
     await router_on(kernel)._routing.call(BUY, ("hat",))
 
@@ -392,7 +392,7 @@ async def test_a_handler_without_time_left_makes_no_call(
     left: float, autojump_clock: MockClock
 ) -> None:
     kernel = FakeKernel(range(1, 2))
-    token = current_deadline.set(HandlerDeadline(trio.current_time() + left))
+    token = current_deadline.set(HandlerDeadline(trio.current_time() + left, trio.current_time))
 
     error = await fails(router_on(kernel))
 
@@ -407,7 +407,7 @@ async def test_each_of_three_nested_calls_has_less_time(autojump_clock: MockCloc
     router = router_on(kernel)
 
     async def hop(sent: Sent) -> ResponseFrame:
-        current_deadline.set(HandlerDeadline(sent.deadline))
+        current_deadline.set(HandlerDeadline(sent.deadline, trio.current_time))
         await trio.sleep(0.2)
         if len(kernel.sent) < 3:
             await router._routing.call(BUY, ("on",))

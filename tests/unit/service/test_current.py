@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from math import inf
 
 import pytest
@@ -46,14 +47,14 @@ def test_closing_one_node_keeps_the_other_open() -> None:
 
 
 def test_the_node_of_the_running_handler_is_current() -> None:
-    with open_now("one", "two"), call_context("two", CALL):
+    with open_now("one", "two"), call_context("two", CALL, time.monotonic):
         assert current_node() == "two"
 
 
 def test_the_end_of_a_nested_call_restores_the_outer_one() -> None:
-    with call_context("one", CALL):
+    with call_context("one", CALL, time.monotonic):
         outer = current_deadline.get()
-        with call_context("two", Call("b", 3.0, {}, 2, "payments.charge")):
+        with call_context("two", Call("b", 3.0, {}, 2, "payments.charge"), time.monotonic):
             inner = current_deadline.get()
             assert inner is not None
             assert (current_node(), current_call().caller, inner.deadline) == ("two", "b", 3.0)

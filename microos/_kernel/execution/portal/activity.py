@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import Context, ContextVar, Token
+from threading import get_ident
 from typing import Self
 
 import trio
@@ -35,6 +36,7 @@ class Activity:
 
     def __init__(self) -> None:
         self._running: set[object] = set()
+        self.thread_id = get_ident()
 
     def __enter__(self) -> Self:
         self._token = current_activity.set(self)
@@ -71,6 +73,16 @@ def activity_context() -> Context:
     context = Context()
     context.run(current_activity.set, current_activity.get())
     return context
+
+
+def drop_foreign_activity(context: Context) -> None:
+    """Unset the activity in a context that enters this node's thread, if it is another node's.
+
+    An activity isn't thread-safe, so our adapters would wake that node's tasks from our thread.
+    """
+    activity = context.get(current_activity)
+    if activity is not None and activity.thread_id != get_ident():
+        context.run(current_activity.set, None)
 
 
 class LoopMonitor:

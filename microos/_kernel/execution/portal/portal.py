@@ -28,6 +28,7 @@ from microos._base import forks, limits
 from microos._base.callbacks import in_context
 from microos._base.task_pool import TaskPool
 from microos._kernel.execution.handle import context_for_node
+from microos._kernel.execution.portal.activity import drop_foreign_activity
 from microos.errors import MicroosError, NoQuorumError, UncertainError
 
 # The states of a request. One that is interrupted by the node's shutdown remains `RUNNING`.
@@ -76,6 +77,7 @@ class PortalRequest:
             return
         self._state = RUNNING
         self._scope = scope
+        drop_foreign_activity(self._context)
         try:
             self._value = await in_context(self._context, self._coroutine)
             self._state = ENDED
@@ -100,10 +102,16 @@ class PortalRequest:
 
     def cancel(self) -> None:
         """Cancel the request. Thread-safe."""
-        self._portal.post(self.cancel_here)
+        self._portal.post(self._cancel)
 
     def cancel_here(self) -> None:
-        """Cancel the request from the node's thread."""
+        """Like `cancel`, but take effect immediately if this is the node's thread."""
+        if self._portal.is_in_node_thread():
+            self._cancel()
+        else:  # Another node is cancelling its handler, and its thread can't touch our scope.
+            self.cancel()
+
+    def _cancel(self) -> None:
         if self._scope is not None:
             self._state = CANCELLED  # Overwritten if the coroutine completes anyway.
             self._scope.cancel()

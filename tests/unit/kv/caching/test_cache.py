@@ -57,7 +57,8 @@ def test_a_load_that_started_before_its_slow_claim_arrived_stores_nothing(
             return await put_claim(lookup, token, replaced)
 
         monkeypatch.setattr(CacheLookup, "_put_claim", put_slowly)
-        current_deadline.set(HandlerDeadline(cluster.monotonic_clock(0) + 2 * STORE_TIME_MIN))
+        now = cluster.machines[0].machine_clock.now
+        current_deadline.set(HandlerDeadline(now() + 2 * STORE_TIME_MIN, now))
         impatient = CacheLookup(cache, b"another key")
         assert await impatient.find() is None
         await cache.invalidate(b"another key")
