@@ -428,9 +428,7 @@ class RoutedEndpoint:
         instances = self.service.instances
         possible = [each for each in all_candidates if self._may_serve(instances[each.node_id])]
         eligible = [each for each in possible if each.node_id not in self._unimplemented]
-        announcing = [
-            each for each in eligible if self.function in instances[each.node_id].endpoints
-        ]
+        announcing = [each for each in eligible if self._is_announced_by(instances[each.node_id])]
         if all(instances[each.node_id].cluster for each in announcing):
             # Another cluster mustn't capture an internal endpoint's calls by announcing its name.
             announcing += self.service.by_cluster(eligible).get("", ())
@@ -439,6 +437,11 @@ class RoutedEndpoint:
         if len(candidates) == len(all_candidates):
             return all_candidates  # The balancer's fast path recognizes its own tuple by identity.
         return tuple(candidates)
+
+    def _is_announced_by(self, instance: Instance) -> bool:
+        # A peering that is down may not know its endpoints. Its calls must learn that it is down.
+        is_unknown = bool(instance.cluster) and not instance.endpoints
+        return is_unknown or self.function in instance.endpoints
 
     def _may_serve(self, instance: Instance) -> bool:
         """Keep registered servers away from RPC, and from everything unless they are passing.

@@ -31,6 +31,10 @@ class UnknownCurrencyError(microos.RejectedError):
     currency: str
 
 
+def current_trace_id() -> str:
+    return microos.trace.headers()["traceparent"].split("-")[1]
+
+
 class Rate:
     """A service that records what its handlers do."""
 
@@ -58,13 +62,12 @@ class Rate:
         @service.rpc
         async def context() -> dict[str, Any]:
             identity = microos.auth.current_identity()
-            with microos.span("inner") as span:
-                return {
-                    "trace": span.trace_id,
-                    "remaining": microos.current_call().remaining,
-                    "caller": microos.current_call().caller,
-                    "account": identity and identity.name,
-                }
+            return {
+                "trace": current_trace_id(),
+                "deadline": microos.current_call().deadline,
+                "caller": microos.current_call().caller,
+                "account": identity and identity.name,
+            }
 
         @service.rpc
         async def history() -> AsyncIterator[int]:
@@ -112,10 +115,11 @@ def test_a_call_keeps_its_types_errors_deadline_and_trace(seed: int) -> None:
             await eu.call(microos.remote("rate.qoute", returns=int))
         assert await world["eu"].ask(0, "call.collect", endpoint="rate.book", arguments=["a"])
 
-        with microos.span("order") as span:
+        called_at = world["us"].monotonic_clock(0)
+        with microos.span("order"):
             seen = await eu.call(rate.context, timeout=2.0)
-        assert 1.7 < seen.pop("remaining") < 1.9
-        assert seen == {"trace": span.trace_id, "caller": "", "account": "eu"}
+            assert 1.9 < seen.pop("deadline") - called_at < 1.96  # The response needs the rest.
+            assert seen == {"trace": current_trace_id(), "caller": "", "account": "eu"}
 
         # Cancelling reaches the handler, and a call that can't return in time isn't sent.
         with trio.move_on_after(1.0):
