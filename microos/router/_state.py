@@ -592,18 +592,18 @@ class RoutedEndpoint:
         split = self.service.matching_split(metadata)
         if split is None:
             return selector
-        is_confined = selector == OWN_CLUSTER
-        if selector is not None and selector.fallback is not ANY and not is_confined:
+        last_resort = ANY if selector is None else selector.fallback or selector
+        if last_resort not in (ANY, OWN_CLUSTER):
             return selector  # A selector without a fallback overrides the split.
         chosen = split.choose(key, self._random)
         if key is not None and self._is_canary(chosen) and self._all_fail(chosen, key):
             # Only calls that are assigned at random can tell a bad version from bad input.
             chosen = split.choose(None, self._random)
-        if is_confined:
+        if last_resort == OWN_CLUSTER:
             # The split's last resort is any instance, which would let the call cross.
             assert chosen.fallback is not None
             with_share = replace(chosen.fallback, fallback=OWN_CLUSTER)
-            return replace(chosen, fallback=with_share)
+            chosen = replace(chosen, fallback=with_share)
         if selector is None or replace(selector, fallback=None) == OWN_CLUSTER:
             return chosen
         return replace(selector, fallback=chosen)

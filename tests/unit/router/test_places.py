@@ -133,6 +133,7 @@ def test_a_call_that_must_stay_follows_the_split_and_never_crosses(seed: int) ->
     shop.errors["2"] = RemoteError
 
     assert shop.run(100, OWN_CLUSTER) == {"2": 100}
+    assert shop.run(100, InstanceSelector(version="3", fallback=OWN_CLUSTER)) == {"2": 100}
     shop.service.sync(shop.instances[:-1], callers=1)
     assert shop.run(100, OWN_CLUSTER) == {"1": 100}
 
