@@ -10,7 +10,6 @@ import trio
 
 import microos
 from microos import MicroosError, Service
-from microos.testing._sim.simulation import MILLISECOND
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -48,7 +47,7 @@ class Regions:
     def run(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async def prepared(cluster: Cluster) -> None:
             for machine, region in enumerate(self.regions):
-                one_way = ROUND_TRIPS[region] * MILLISECOND // 2
+                one_way = ROUND_TRIPS[region] * 1_000_000 // 2  # In nanoseconds.
                 cluster.rules.distances["n0", f"n{machine}"] = one_way
                 cluster.rules.distances[f"n{machine}", "n0"] = one_way
             await cluster.ready(60.0)
