@@ -10,7 +10,7 @@ A loopback URL means something else on every machine, so a node on its own machi
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 
 import trio
 from msgspec.structs import replace
@@ -22,9 +22,10 @@ from microos._base.hashing import xxh3
 from microos._base.security.access import EXTERNAL_PREFIX
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
-from microos._base.types import NodeId
+from microos._base.types import NodeId, region_of
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
+from microos._kernel.membership.ring_membership import advert_of
 from microos.discovery._registration import (
     Declarer,
     Registration,
@@ -56,6 +57,9 @@ GOSSIP_GRACE = 10.0
 
 REPLACEMENT_GRACE = 20.0
 """Seconds by which a checked `Service.external` outlives the last node that declared it."""
+
+OUTAGE_MAX = 2 * 86_400.0
+"""Seconds for which a critical instance is excused because its whole region is silent."""
 
 PAUSE_MIN = 2.0
 """A sweep that is this many seconds late shows that the keeper may have missed renewals."""
@@ -288,12 +292,17 @@ class RegistrationKeeper:
             for each in self._registrations.values()
             if each.health and each.state == "passing"
         }
+        silent_regions = cache(self._silent_regions)  # Most sweeps don't need them.
         for key, kept in self._kept.items():
             registration = self._registrations[key]
             # An instance with a TTL returns with its next renewal. Nobody would bring back a
             # checked one, so we need a sign that the cause isn't an outage of the whole service.
             is_dispensable = registration.ttl or registration.service in reachable_services
             is_abandoned = registration.state == "critical" and is_dispensable
+            # From here, a region that is cut off looks as if its instances had died. We wait for
+            # it, but not forever, because it may have been shut down.
+            if is_abandoned and self._clock.wall() - registration.since < OUTAGE_MAX:
+                is_abandoned = _region_of(registration) not in silent_regions()
             if registration.declarers:
                 stopped = self._stopped_declarers(registration, now - kept.renewed_at)
                 is_abandoned = stopped == registration.declarers
@@ -303,6 +312,29 @@ class RegistrationKeeper:
             if change is not None:
                 kept.is_committing = True
                 self._kernel.tasks.spawn(partial(self._commit_for, kept, change))
+
+    def _silent_regions(self) -> set[str]:
+        """Return the regions in which no node is alive and no instance passes.
+
+        If the nodes of one have been lost, this includes the empty string, because an instance
+        without a zone may be there too.
+        """
+        live: set[str] = set()
+        lost: set[str] = set()
+        for member in self._kernel.members.all():
+            if member.state <= MemberState.SUSPECT:
+                live.add(region_of(advert_of(member).zone))
+            elif member.state is MemberState.DEAD:
+                lost.add(region_of(advert_of(member).zone))
+
+        registered = self._registrations.values()
+        for each in registered:
+            # An instance with neither a check nor a TTL always passes, which proves nothing.
+            if each.state == "passing" and (each.health or each.ttl):
+                live.add(_region_of(each))
+
+        silent = {_region_of(each) for each in registered} - live - {""}
+        return silent | {""} if lost - live - {""} else silent
 
     def _due_change(
         self, registration: Registration, kept: _KeptInstance, now: float
@@ -374,6 +406,10 @@ class RegistrationKeeper:
                     instance="/".join(change.key),
                     reason=change.problem,
                 )
+
+
+def _region_of(registration: Registration) -> str:
+    return region_of(registration.labels.get("zone", ""))
 
 
 def _check_timeout(registration: Registration) -> float:

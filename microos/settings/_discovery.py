@@ -23,7 +23,8 @@ class DiscoverySettings(Section, frozen=True, kw_only=True):
 
     deregister_after: Seconds = 21_600.0
     """Seconds after which an instance that stays critical is removed. For one with a health check,
-    they only count while another checked instance of its service passes.
+    they only count while another checked instance of its service passes. An instance whose
+    whole region is unreachable gets up to two more days.
     """
 
 

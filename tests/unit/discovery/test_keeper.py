@@ -11,6 +11,7 @@ import trio
 import microos
 from microos import Service, Settings
 from microos._node.internals import features_of
+from microos.discovery import _keeper
 from microos.discovery._registration import Registration
 from microos.discovery._registry import rank_nodes
 from microos.discovery._state_machine import (
@@ -316,3 +317,64 @@ def test_a_server_stays_listed_while_the_workers_that_declare_it_are_replaced() 
         await expect(cluster, 10.0)
 
     run_cluster(scenario, 3, seeds=1, first=1, services=services)
+
+
+REGIONS: dict[str, Any] = {
+    "zones": ["eu/a", "us/a", "asia/a"],
+    "settings": Settings.wan(discovery={"deregister_after": 60.0}),
+}
+
+
+async def register_in(cluster: Cluster, zone: str, id: str, url: str, **check: Any) -> None:
+    labels = {"zone": zone} if zone else {}
+    check = check or {"health": "/"}
+    await cluster.ask(0, "register", service="points", id=id, url=url, labels=labels, **check)
+
+
+@pytest.mark.slow
+@pytest.mark.guarantee("registered-instances", "Regions")
+def test_a_region_that_is_cut_off_keeps_its_instances() -> None:
+    external = Service.external("declared", "http://10.9.0.2:8080", health="/")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready(90)
+        near = await SimulatedHttpServer(cluster, "10.9.0.1").start()
+        far = await SimulatedHttpServer(cluster, "10.9.0.2").start()
+        await register_in(cluster, "eu/a", "near", near.url)
+        await register_in(cluster, "eu/a", "dead", "http://10.9.0.3")
+        await register_in(cluster, "asia/b", "far", far.url)
+        await register_in(cluster, "", "unlabeled", far.url)
+        await register_in(cluster, "asia/b", "ttl", far.url, ttl=15.0)
+
+        cluster.partition([0, 1], [2])
+        for number in (0, 1):
+            far.reject_node(number)
+        await cluster.sleep(150)
+        listed = {each.name for each in cluster[0].discovery.instances("points")}
+        assert listed == {"near", "far", "unlabeled", "ttl"}
+
+        # The one with a TTL has really died, and a declared one is registered again.
+        cluster.heal()
+        await expect(cluster, 180.0, near="passing", far="passing", unlabeled="passing")
+        assert [each.health for each in cluster[0].discovery.instances("declared")] == ["passing"]
+
+    run_cluster(scenario, 3, services=lambda number: [external] * (number == 2), **REGIONS)
+
+
+@pytest.mark.slow
+def test_the_instances_of_a_region_that_never_returns_are_removed_in_the_end(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(_keeper, "OUTAGE_MAX", 60.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        near = await SimulatedHttpServer(cluster, "10.9.0.1").start()
+        await register_in(cluster, "eu/a", "near", near.url)
+        await register_in(cluster, "asia/a", "far", "http://10.9.0.2")  # No node is there.
+
+        await cluster.sleep(60.0)
+        await expect(cluster, 0.1, near="passing", far="critical")
+        await expect(cluster, 20.0, near="passing")
+
+    run_cluster(scenario, 1, settings=Settings.local(discovery={"deregister_after": 10.0}))
