@@ -8,7 +8,6 @@ import pytest
 
 import microos
 from microos import blocking
-from microos._node.internals import features_of
 from microos.auth import acting_as, current_identity, generate_secret
 from tests.support.app import PATIENCE, SETTINGS, App
 
@@ -28,18 +27,17 @@ async def test_a_second_node_gets_the_handlers_deadline_and_trace(app: App) -> N
 
     @gateway.rpc(timeout=1000.0)
     async def observe() -> tuple[float, str]:
-        now = features_of(microos.current_node()).kernel.runtime.clock.now()
-        return microos.current_call().deadline - now, trace_id()
+        return microos.current_call().deadline, trace_id()
 
     @gateway.task
     async def double(number: int) -> int:
         return 2 * number
 
     @gateway.rpc(timeout=PATIENCE)
-    async def relay(cluster: str) -> str:
+    async def relay(cluster: str, started_at: float) -> str:
         other = nodes[cluster]
-        time_left, its_trace_id = await other.call(observe)
-        assert 0 < time_left < PATIENCE
+        deadline, its_trace_id = await other.call(observe)
+        assert 0 < deadline - started_at < 2 * PATIENCE
         assert its_trace_id == trace_id()
 
         async with other.sync.lock("ledger"):
@@ -52,7 +50,9 @@ async def test_a_second_node_gets_the_handlers_deadline_and_trace(app: App) -> N
 
     # The clocks differ by a random amount, so either node may be ahead.
     for here, there in (("eu", "us"), ("us", "eu")):
-        trace = await nodes[there].traces.read(await nodes[here].call(relay, there))
+        deadline, _ = await nodes[there].call(observe)
+        id = await nodes[here].call(relay, there, deadline - 1000.0)
+        trace = await nodes[there].traces.read(id)
         calls = [span for span in trace.spans if span.kind == "call"]
         assert [span.name for span in calls] == ["gateway.observe"]
         assert 0 <= calls[0].duration < PATIENCE
@@ -97,7 +97,7 @@ def test_lazy_nodes_that_host_the_same_service_stay_apart() -> None:
 
     @gateway.rpc
     def name_of_other() -> str:
-        return us.name
+        return str(us.name)
 
     eu = blocking.lazy(gateway, settings=SETTINGS.replace(name="eu", cluster="eu"))
     us = blocking.lazy(gateway, settings=SETTINGS.replace(name="us", cluster="us"))

@@ -17,6 +17,8 @@ from tests.support.app import PATIENCE, SETTINGS
 
 pytestmark = pytest.mark.slow
 
+open_blocking: Any = blocking.open
+
 
 def test_a_cancelled_handler_cancels_its_request_in_the_other_nodes_thread(
     monkeypatch: pytest.MonkeyPatch,
@@ -39,8 +41,8 @@ def test_a_cancelled_handler_cancels_its_request_in_the_other_nodes_thread(
 
     monkeypatch.setattr(PortalRequest, "_cancel", spy)
     with (
-        blocking.open(gateway, settings=SETTINGS) as node,
-        blocking.open(settings=SETTINGS) as other,
+        open_blocking(gateway, settings=SETTINGS) as node,
+        open_blocking(settings=SETTINGS) as other,
     ):
         node.wait_ready(PATIENCE)
         with pytest.raises(microos.UncertainError):
@@ -61,7 +63,7 @@ def test_a_tasks_activity_tracks_nothing_in_the_other_nodes_thread() -> None:
         return [is_tracked(node), is_tracked(other)]
 
     with (
-        blocking.open(gateway, settings=SETTINGS) as node,
-        blocking.open(settings=SETTINGS) as other,
+        open_blocking(gateway, settings=SETTINGS) as node,
+        open_blocking(settings=SETTINGS) as other,
     ):
         assert node.tasks.enqueue(look).result() == [True, False]
