@@ -26,6 +26,9 @@ STANDARD_DATABASES = {"_dbm", "_gdbm", "_sqlite3"}
 LARGE_IMPORT = 10_000
 """The number of new objects from which it pays to spare them two collections."""
 
+FROZEN_BY_PYTHON_MAX = 1000
+"""Python 3.12 starts with a few hundred frozen objects, whereas any `gc.freeze` adds thousands."""
+
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
@@ -33,6 +36,10 @@ def collector_paused() -> Iterator[None]:
     if not gc.isenabled():
         yield
         return
+    # Importing trio leaves garbage that refers to every frame on the stack. If that weren't
+    # collected, the host's importing function would keep its locals, such as an open file.
+    import trio  # noqa: F401
+
     gc.disable()
     try:
         yield
@@ -56,6 +63,10 @@ def skip_last_collections() -> None:
 
 def _freeze_if_harmless(phase: str, info: dict[str, int]) -> None:
     if phase != "start" or not sys.is_finalizing():
+        return
+    if gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX:
+        # We can't see what the host has frozen. That may include an open file, which is flushed
+        # only if the collector frees the newer objects that refer to it.
         return
     with suppress(Exception):  # The host's objects may raise anything when they are examined.
         if any(_hides_finalizers(*each) for each in sys.modules.copy().items()):

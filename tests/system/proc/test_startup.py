@@ -148,3 +148,36 @@ def test_the_exit_skips_collection_only_if_the_host_has_nothing_to_finalize(
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=TIMEOUT)
 
     assert output.split() == expected
+
+
+HOST_THAT_FREEZES = """
+import gc, sys, microos.blocking
+
+files = [open("report.txt", "w")]
+files[0].write("last words")
+gc.freeze()
+
+sys.cycle = [files.pop()]
+sys.cycle.append(sys.cycle)
+"""
+
+HOST_THAT_IMPORTS_LATE = """
+import os
+
+def main():
+    import microos.blocking
+    file = open("report.txt", "w")
+    file.write("last words")
+
+main()
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize(
+    "host", [HOST_THAT_FREEZES, HOST_THAT_IMPORTS_LATE], ids=["freeze", "late"]
+)
+def test_a_file_that_the_host_leaves_open_is_still_flushed(host: str, tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", host], cwd=tmp_path, timeout=TIMEOUT, check=True)
+
+    assert (tmp_path / "report.txt").read_text() == "last words"
