@@ -26,6 +26,7 @@ from microos.log._formats import (
     snapshot_value,
     tracebacks_of,
 )
+from microos.log._levels import own_level
 from microos.log._logger import StructuredMessage
 from microos.log._output import uninstall
 
@@ -36,8 +37,11 @@ def _loggers() -> list[logging.Logger]:
 
 
 def log_levels() -> dict[str, int]:
-    """Return the levels that have been set in this process, by logger name."""
-    return {logger.name: logger.level for logger in _loggers() if logger.level}
+    """Return the levels that the application has set in this process, by logger name.
+
+    Overrides are left out. A new process would take them for its own levels, and keep them forever.
+    """
+    return {logger.name: level for logger in _loggers() if (level := own_level(logger))}
 
 
 def reopen_moved_logs() -> None:

@@ -88,6 +88,12 @@ def current_overrides() -> dict[str, int]:
     return {name: logging.getLogger(name).level for name in list(_original_levels)}
 
 
+def own_level(logger: logging.Logger) -> int:
+    """Return the level that a logger has without an override."""
+    name = "" if logger is logging.root and "" in _original_levels else logger.name
+    return _original_levels.get(name, logger.level)
+
+
 def apply_overrides(levels: Mapping[str, str | int]) -> None:
     """Apply `levels`, and restore the original level of loggers that are no longer overridden."""
     for name in _original_levels.keys() - levels.keys():

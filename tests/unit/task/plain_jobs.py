@@ -29,6 +29,11 @@ def wait_for_debug_level() -> None:
 
 
 @service.task
+def log_level() -> int:
+    return logging.getLogger("plain").level
+
+
+@service.task
 def use_node(way: str) -> None:
     def store(through: blocking.Node) -> None:
         through.kv.bucket("plain", str).put("way", way)

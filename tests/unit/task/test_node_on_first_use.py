@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 
 import pytest
@@ -50,6 +51,17 @@ def test_progress_and_log_levels_need_no_node(node: blocking.Node) -> None:
 
     handle.result(timeout=PATIENCE)
     assert len(node.members()) == 1
+
+
+def test_an_override_ends_in_a_child_that_was_started_during_it(node: blocking.Node) -> None:
+    node.logs.set_level("plain", "debug")
+    eventually(lambda: plain_jobs.log_level() == logging.DEBUG, "the override has begun")
+    assert node.tasks.enqueue(plain_jobs.log_level).result(timeout=PATIENCE) == logging.DEBUG
+
+    node.logs.set_level("plain", "")
+
+    eventually(lambda: plain_jobs.log_level() == logging.NOTSET, "the override has ended")
+    assert node.tasks.enqueue(plain_jobs.log_level).result(timeout=PATIENCE) == logging.NOTSET
 
 
 @pytest.mark.parametrize("way", ["lazy", "step", "threads"])
