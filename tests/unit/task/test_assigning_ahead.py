@@ -113,6 +113,19 @@ def test_tasks_behind_a_slow_one_move_to_another_worker_at_no_cost() -> None:
 
 
 @pytest.mark.sim
+def test_slow_tasks_are_not_assigned_ahead() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await backlog(cluster, ["brief"] * 5)
+        machine = Machine(cluster, 1)
+
+        await cluster.wait_until(lambda: len(machine.started) == 5, 5.0)
+
+        assert list(machine.started_before.values()) == [0, 1, 2, 3, 4]
+
+    run_cluster(scenario, 2, first=1, seeds=1)
+
+
+@pytest.mark.sim
 def test_a_stopping_worker_starts_none_of_its_waiting_tasks() -> None:
     async def scenario(cluster: Cluster) -> None:
         await backlog(cluster, ["quick"] * 15 + ["brief"] + ["quick"] * 15)
