@@ -10,7 +10,7 @@ from microos._cli.target import click, global_options
 SECTIONS = {
     "": {
         "Application": "dev run",
-        "Cluster": "overview status members doctor top console ring leave",
+        "Cluster": "overview status members doctor top console ring peering leave",
         "Service": "services health call route register deregister forget",
         "Contract": "schema generate breaking",
         "Data": "config kv db",

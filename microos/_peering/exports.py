@@ -20,6 +20,7 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.types import INDEX_BITS
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
+from microos._peering.checks import check_exportable
 from microos._peering.messages import (
     EVENTS_WAIT,
     CallRequest,
@@ -30,7 +31,6 @@ from microos._peering.messages import (
     EventsRequest,
     ExportedService,
 )
-from microos._peering.peerings import check_exportable
 from microos.auth._driver import AuthDriver
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
@@ -99,7 +99,7 @@ class Exports:
             finally:
                 self._in_flight -= Counter([peer.name])  # This also removes an entry of zero.
         except MicroosError as error:
-            return refusal(error)
+            return rejection(error)
 
     async def _authenticate(self, authorization: str) -> Identity:
         peer = self.identify(authorization)
@@ -253,7 +253,7 @@ class Exports:
             self._kernel.access.check(f"event.read/{topic}", "", peer, public=True)
 
 
-def refusal(error: MicroosError) -> tuple[int, bytes]:
+def rejection(error: MicroosError) -> tuple[int, bytes]:
     """Return the response to a request that has had no effect."""
     status = HTTPStatus.SERVICE_UNAVAILABLE
     if isinstance(error, UnauthorizedError):

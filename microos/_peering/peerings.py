@@ -9,8 +9,6 @@ Most clusters have no peering, so the other modules are imported on first use.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import dataclass
 from functools import cached_property
@@ -20,8 +18,6 @@ import msgspec
 import trio
 
 from microos._base.codec import Decoder, encode
-from microos._base.security.access import RESERVED_PREFIXES
-from microos._base.types import is_loopback_host
 from microos._kernel.calls.broadcast import call_all
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
@@ -29,15 +25,12 @@ from microos._peering.state_machine import AddPeering, Peering, PeeringStateMach
 from microos._peering.status import PeeringStatus
 from microos.auth._driver import AuthDriver
 from microos.discovery._catalog import ServiceCatalog
-from microos.discovery._registration import check_name
 from microos.discovery._registry import rank_nodes
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._parts import EventParts
-from microos.event._topic import check_patterns, is_broker_topic
 from microos.router._encoded_call import FORWARD, ForwardedCall
 from microos.router._routing import Routing
 from microos.rpc.messages import HandlerResponse
-from microos.settings import Settings
 
 if TYPE_CHECKING:
     from microos._peering.copier import EventCopier
@@ -110,9 +103,11 @@ class Peerings:
 
     async def add(self, peering: Peering, timeout: float, *, allow_http: bool) -> None:
         """Try each of a peering's URLs, and then store it."""
+        from microos._peering.checks import check_peering
+
         clock = self._kernel.runtime.clock
         deadline = clock.now() + timeout
-        _check_peering(self._kernel.settings, peering, allow_http=allow_http)
+        check_peering(self._kernel.settings, peering, allow_http=allow_http)
         for url in peering.urls:
             with clock.timeout_at(deadline - timeout / 4) as scope:
                 await self._try(msgspec.structs.replace(peering, urls=(url,)))
@@ -260,43 +255,3 @@ def _summarize(peering: Peering, reports: list[_MemberReport]) -> PeeringStatus:
         lag=min([each.lag for each in reports if each.lag is not None], default=None),
         lost_at=max([each.lost_at for each in reports], default=0.0) or None,
     )
-
-
-def check_exportable(settings: Settings, services: Iterable[str], topics: Iterable[str]) -> None:
-    """Raise `ValueError` unless these services and topic patterns may cross between clusters."""
-    for service in services:
-        check_name("a service name", service)
-        if f"{service}.".startswith((*RESERVED_PREFIXES, "db.")):
-            raise ValueError(f"service {service!r} belongs to microos, and can't be shared")
-    for pattern in topics:
-        check_patterns([pattern])
-        if not is_broker_topic(pattern) or pattern.startswith(RESERVED_PREFIXES):
-            raise ValueError(f"platform topics and dead letters can't be shared, got {pattern!r}")
-        if settings.event.backend:
-            raise ValueError(
-                "this cluster's topics are in Kafka (event.backend), so copy them with Kafka's own "
-                "tools, such as MirrorMaker"
-            )
-
-
-def _check_peering(settings: Settings, peering: Peering, *, allow_http: bool) -> None:
-    from microos._kernel.net.http_client import check_ca, parse_url
-
-    if not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,62}", peering.name):
-        raise ValueError(f"expected a short lowercase name such as 'us', got {peering.name!r}")
-    if peering.name == settings.cluster:
-        raise ValueError(f"{peering.name!r} is this cluster's own label; choose another name")
-    if not re.fullmatch(r"[\w.@-]+:[\w-]+", peering.credential, re.ASCII):
-        raise ValueError("the credential is malformed; use what `microos peering export` printed")
-    check_exportable(settings, peering.services, peering.topics)
-    if peering.ca:
-        check_ca(peering.ca)
-    for url in peering.urls:
-        target = parse_url(url)
-        if "?" in url:
-            raise ValueError(f"expected a URL without a query, got {url!r}")
-        if not (target.is_tls or allow_http or is_loopback_host(target.host)):
-            raise ValueError(
-                f"{url} would send the credential and all data unencrypted; use https, or pass "
-                "--allow-http if the network is private"
-            )

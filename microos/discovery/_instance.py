@@ -66,14 +66,14 @@ class Instance(msgspec.Struct, frozen=True):
         return self.node.startswith(NODE_PREFIX)
 
     @property
-    def _forwarder(self) -> NodeId:
-        """The ID of the member that forwards an imported instance's calls."""
-        return NodeId(self.node.partition("/")[0])
-
-    @property
     def reachable(self) -> bool:
         """Whether the instance's state is `alive` or `suspect`, as opposed to `unreachable`."""
         return self.state != "unreachable"
+
+
+def forwarder_of(instance: Instance) -> NodeId:
+    """Return the ID of the member that forwards an imported instance's calls."""
+    return NodeId(instance.node.partition("/")[0])
 
 
 class InstanceChange(msgspec.Struct, frozen=True):

@@ -24,7 +24,7 @@ from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.web.guard import handle_of_node
-from microos._peering.exports import refusal
+from microos._peering.exports import rejection
 from microos._peering.messages import BODY_MAX, MEDIA_TYPE
 from microos.errors import LimitError, MicroosError, UnavailableError, UncertainError
 from microos.http._clients import hide_error
@@ -50,11 +50,11 @@ class PeeringApp:
         try:
             response = await self._respond(scope, receive)
         except LimitError as error:
-            response = refusal(error)
+            response = rejection(error)
         except UncertainError as error:  # The node has stopped in the middle of the request.
             response = (HTTPStatus.OK, encode(error_to_frame(1, error, None)))
         except (MicroosError, RuntimeError) as error:
-            response = refusal(UnavailableError(hide_error(error)))
+            response = rejection(UnavailableError(hide_error(error)))
         if response is None:
             return
 

@@ -18,6 +18,7 @@ from typing import Any, Literal
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from microos._base import platform
 from microos._base.networks import client_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address
@@ -285,7 +286,7 @@ class _FairServer(uvicorn.Server):
         try:
             # uvicorn writes a response's head and body separately. Nagle's algorithm would hold the
             # body back until the client's delayed ACK, which takes 40 ms on a reused connection.
-            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            platform.try_socket_option(accepted, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
         except OSError:
             accepted.close()

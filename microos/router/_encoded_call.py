@@ -9,6 +9,7 @@ import msgspec
 from microos._base.codec import encode
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome
+from microos.discovery._instance import forwarder_of
 from microos.router._middleware import OutgoingCall
 from microos.router._policy import Retry
 from microos.router._retry import RetryState
@@ -74,7 +75,7 @@ class EncodedCall(msgspec.Struct, eq=False):
         body = self.body
         flags = call._flags
         if cluster := attempt.instance.cluster:
-            node_id = attempt.instance._forwarder
+            node_id = forwarder_of(attempt.instance)
             endpoint = FORWARD
             body = encode(ForwardedCall(cluster, call.endpoint, body))
             flags &= ~APPLICATION  # Otherwise, the call couldn't reach an internal endpoint.

@@ -137,3 +137,17 @@ def test_oversized_headers_are_rejected_without_a_log_record(
         wait_closed(stranger)
 
     assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
+
+
+def test_responses_are_not_held_back_by_nagles_algorithm(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "create_app", lambda node: Starlette())
+    running = server.HttpServer(Address("127.0.0.1", 0))
+    running.start(None)
+    try:
+        with socket.create_connection((running.address.host, running.address.port), 5.0):
+            (connection,) = eventually(lambda: [*running._server.server_state.connections], "open")
+            accepted = eventually(lambda: connection.transport, "ready").get_extra_info("socket")
+
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+    finally:
+        running.stop()

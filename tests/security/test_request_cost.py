@@ -29,7 +29,13 @@ from microos.errors import LimitError
 from microos.event._groups import commands as group
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
-from microos.event._log.state_machine import EventStateMachine, PublishEvents, SetRetention
+from microos.event._log.state_machine import (
+    CopyEvents,
+    CopyOffset,
+    EventStateMachine,
+    PublishEvents,
+    SetRetention,
+)
 from microos.event._record import EventRecord
 from microos.kv._durable import state_machine as kv
 from microos.monitor import _inventory as inventory
@@ -258,7 +264,8 @@ def large_config(log: Log, n: int) -> list[Any]:
 def many_chunks(log: Log, n: int) -> list[Any]:
     quotas = SetRetention(seconds=0, quotas=dict.fromkeys(names(n), 1 << 20))
     log.fill([quotas, PublishEvents(tuple(event(f"old.{name}") for name in names(n)))])
-    return [quotas, PublishEvents(tuple(map(event, names(n))))]
+    records = tuple(map(event, names(n)))
+    return [quotas, PublishEvents(records), CopyEvents("us", CopyOffset(), CopyOffset(), records)]
 
 
 def many_groups(log: Log, n: int) -> list[Any]:
@@ -362,8 +369,8 @@ EXEMPT = {
         UpdateDataHolders UpdateInventory
     """,
     "it only touches tables whose size has a limit of its own": """
-        AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode RecordRejection
-        RefreshLogin Register ResolveDeadLetters ResolveFailing RevokeAccess
+        AddPeering AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode
+        RecordRejection RefreshLogin Register RemovePeering ResolveDeadLetters ResolveFailing RevokeAccess
     """,
 }
 """The commands that have no worst case here, by the reason for that."""

@@ -111,8 +111,8 @@ def test_a_call_keeps_its_types_errors_deadline_and_trace(seed: int) -> None:
         with pytest.raises(microos.RemoteError, match="DivisionByZero") as failure:
             await eu.call(rate.quote, " ")
         assert "traceback" not in failure.value.facts
-        with pytest.raises(microos.RejectedError, match="no endpoint 'qoute'"):
-            await eu.call(microos.remote("rate.qoute", returns=int))
+        with pytest.raises(microos.RejectedError, match="no endpoint 'hedge'"):
+            await eu.call(microos.remote("rate.hedge", returns=int))
         assert await world["eu"].ask(0, "call.collect", endpoint="rate.book", arguments=["a"])
 
         called_at = world["us"].monotonic_clock(0)

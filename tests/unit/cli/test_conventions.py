@@ -46,7 +46,7 @@ DESTRUCTIVE = {
     *("account delete", "account recover", "token revoke", "config delete", "kv delete"),
     *("db delete", "db deregister", "event delete-group", "event retention", "event skip"),
     *("event discard", "task cancel", "task delete", "task bulk", "kv move", "forget events"),
-    "deregister",
+    *("deregister", "peering remove"),
 }
 
 
@@ -79,6 +79,8 @@ def required_arguments(words: str) -> list[str]:
         "account update": ["--scope", "a"],
         "event retention": ["--size", "1GB"],
         "event retry": ["mailer", "1"],
+        "peering add": ["--credential-file", "1", "--service", "a"],
+        "peering export": ["--service", "a"],
     }
     return arguments + options.get(words, [])
 

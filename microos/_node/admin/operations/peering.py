@@ -57,7 +57,7 @@ def _show_export(export: Any, _: Arguments) -> Output:
 async def export(
     node: Node, name: Name, *, services: Services = (), topics: Topics = (), timeout: float
 ) -> Export:
-    """Let another cluster use services and topics, and print its credential.
+    """Offer services and topics, and print the credential for them.
 
     This creates the account NAME, which can do nothing else. Its credential is shown only once.
     Running the command again replaces what is exported, and `microos account delete NAME` ends the
@@ -70,7 +70,7 @@ async def export(
     Examples:
         microos peering export eu --service rate --topic 'order.*' > eu.credential
     """
-    from microos._peering.peerings import check_exportable
+    from microos._peering.checks import check_exportable
 
     kernel = features_of(node).kernel
     if kernel.keyring is None:
@@ -128,7 +128,7 @@ async def add(
         allow_http: Allow unencrypted connections beyond loopback.
 
     Examples:
-        microos peering add us https://us.example.com --credential-file eu.credential --service rate
+        microos peering add us https://us.test --credential-file key --service rate
     """
     from microos._peering.state_machine import Peering
 
