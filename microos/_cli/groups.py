@@ -22,6 +22,7 @@ SECTIONS = {
         "Shell": "completion",
     },
     "account": {"Read": "list", "Write": "create update disable enable delete recover"},
+    "peering": {"Read": "list", "Write": "export add remove"},
     "config": {
         "Read": "list get watch sources namespaces",
         "Write": "set delete",

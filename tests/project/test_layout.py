@@ -107,7 +107,7 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
         if module(path) == "microos.http._shedding_middleware":
             continue  # The API and the integration share it, and each checks for Starlette first.
         if module(path) == "microos.http._peering":
-            continue  # Only `_application.py` imports it, which needs the same distributions.
+            continue  # Only the application imports it, which needs the same distributions.
         for top in {name.split(".")[0] for name in imports(path)}:
             if top not in sys.stdlib_module_names | REQUIRED | {"microos"}:
                 package = module(path) if module(path) in INTEGRATIONS else unit(path)
