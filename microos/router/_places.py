@@ -26,6 +26,9 @@ HOME = ""
 FAILURE_CHANCE_MIN = 0.15
 """The chance of failure that we assume for a place that hasn't failed lately."""
 
+BORROWED_CHANCE_MAX = 0.7
+"""The most that another place's failure rate counts for, because it may be left from an outage."""
+
 SMOOTHING = 0.02
 """The weight of a call in a place's failure rate. A tenth of it counts as no failures."""
 
@@ -83,8 +86,15 @@ class BrokenPlaces:
     def succeeded(self, place: str) -> None:
         streak = self.streaks.get(place)
         if streak is not None:
+            if streak.is_broken:  # The cause may have been a common one, so try the others again.
+                for other in self.streaks.values():
+                    other.trial_at = 0.0
             streak.length = streak.trials = 0
             streak.rate -= SMOOTHING * streak.rate
+            # If many calls fail here too, so do many trial calls, and the calls would be slow to
+            # return. The input then explains the other places' streaks, unless they go on.
+            for other in self.streaks.values():
+                other.chance = max(other.chance, min(streak.rate, BORROWED_CHANCE_MAX))
             if streak.rate < SMOOTHING / 10:
                 del self.streaks[place]
 
