@@ -278,6 +278,7 @@ def build_features(
         kv=kv,
         lease_ages=lease_ages,
         member_crashes=MemberCrashes(kernel),
+        peerings=peering,
         reports=health_reports,
         sync=sync,
         task_inspector=task_inspector,

@@ -21,6 +21,7 @@ import trio
 
 from microos._base.codec import Decoder, encode
 from microos._base.security.access import RESERVED_PREFIXES
+from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.types import is_loopback_host
 from microos._kernel.calls.broadcast import call_all
 from microos._kernel.calls.incoming import IncomingCall
@@ -57,6 +58,7 @@ class _MemberReport(msgspec.Struct, frozen=True, array_like=True):
     latency: float
     lag: float | None
     lost_at: float
+    age: float
 
 
 @dataclass
@@ -67,6 +69,7 @@ class _Duty:
     importer: ServiceImporter
     copier: EventCopier
     scope: trio.CancelScope
+    began_at: float
 
 
 class Peerings:
@@ -92,6 +95,7 @@ class Peerings:
         kernel.state_machines.register(self.state_machine, lambda event: self._assign())
         kernel.state_machines.keep_last_known(self.state_machine)
         kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
+        kernel.telemetry.add_cluster_metrics("peerings", self._collect_metrics)
         if not kernel.local.never_holds_log:
             kernel.calls.serve(FORWARD, self._forward)
             kernel.calls.serve(STATUS, self._report)
@@ -157,6 +161,26 @@ class Peerings:
             for name, peering in peerings
         ]
 
+    async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
+        statuses = await self.statuses(timeout)
+        return [
+            _gauge(
+                "microos_peering_up",
+                "1 if some member reaches the other cluster, and otherwise 0.",
+                {each.name: float(each.state != "down") for each in statuses},
+            ),
+            _gauge(
+                "microos_peering_latency_seconds",
+                "The round-trip time to the other cluster. It is absent while the peering is down.",
+                {each.name: each.latency for each in statuses},
+            ),
+            _gauge(
+                "microos_peering_lag_seconds",
+                "For how long events may have waited to be copied, if the peering has topics.",
+                {each.name: each.lag for each in statuses},
+            ),
+        ]
+
     async def _report(self, call: IncomingCall) -> bytes:
         assert self._events.log is not None
         reports = {}
@@ -168,6 +192,7 @@ class Peerings:
                 duty.importer.latency,
                 lag=duty.copier.lag if is_copying else None,
                 lost_at=self._events.log.state_machine.copy_offset(name).lost_at,
+                age=self._kernel.runtime.clock.now() - duty.began_at,
             )
         return encode(reports)
 
@@ -216,7 +241,7 @@ class Peerings:
                 self._catalog.publish_imported(peering.name, ())
 
         kernel.tasks.spawn(run)
-        return _Duty(peering, importer, copier, scope)
+        return _Duty(peering, importer, copier, scope, kernel.runtime.clock.now())
 
     async def _forward(self, call: IncomingCall) -> HandlerResponse:
         forwarded = _decode_forwarded(call.body)
@@ -259,7 +284,13 @@ def _summarize(peering: Peering, reports: list[_MemberReport]) -> PeeringStatus:
         latency=min(latencies, default=None),
         lag=min([each.lag for each in reports if each.lag is not None], default=None),
         lost_at=max([each.lost_at for each in reports], default=0.0) or None,
+        age=max([each.age for each in reports], default=0.0),
     )
+
+
+def _gauge(name: str, description: str, values: dict[str, float | None]) -> MetricFamily:
+    samples = [Sample((peering,), value) for peering, value in values.items() if value is not None]
+    return MetricFamily(name, "gauge", description, ("peering",), samples)
 
 
 def check_exportable(settings: Settings, services: Iterable[str], topics: Iterable[str]) -> None:

@@ -440,6 +440,10 @@ def nodes_serving(discovery: Discovery, service: str) -> Collection[str] | None:
     if not service:
         return None
     nodes = {instance.node for instance in discovery._catalog.own_instances(service)}
+    if not nodes and (imported := discovery.instances(service)):
+        raise ValueError(
+            f"service {service!r} only runs in {imported[0].cluster!r}; ask that cluster"
+        )
     if not nodes:
         raise ValueError(
             f"no instances of service {service!r} are running; run `microos services` to list the "

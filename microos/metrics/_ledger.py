@@ -276,7 +276,7 @@ def current_callees(kernel: Kernel, catalog: ServiceCatalog) -> set[str]:
     instances = [each.before for each in catalog.history if each.before and each.time > cutoff]
     for listed in catalog.snapshot.values():
         instances += listed
-    return names | {each.name for each in instances if each.is_registered}
+    return names | {each.name for each in instances if each.is_registered or each.cluster}
 
 
 class MetricLedger:

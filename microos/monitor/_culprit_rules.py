@@ -62,6 +62,8 @@ def _blame_outages(findings: list[Finding], snapshot: ClusterSnapshot) -> list[F
     unresponsive = {each.subject for each in findings if each.check in UNRESPONSIVE_CHECKS}
     unresponsive |= {each.name for each in snapshot.outages if each.kind == "service"}
     causes = {name: each for name, each in error_rates.items() if name in unresponsive}
+    peerings = {each.subject: each for each in findings if each.check == "peering"}
+    causes |= {service: peerings[name] for service, name in snapshot.unserved_imports.items()}
     causes |= {each.subject: each for each in findings if each.check == "service_down"}
     # The callers' errors stay in the window for a while after the service is back.
     recovered = {
@@ -74,8 +76,9 @@ def _blame_outages(findings: list[Finding], snapshot: ClusterSnapshot) -> list[F
     victims = _victims((), error_rates.keys() - down, snapshot, down=down)
     folded = [error_rates[victim] for victim in victims]
     remaining = [each for each in findings if each not in folded]
-    for service, cause in causes.items():
-        own = [error_rates[each] for each in _victims((), set(victims), snapshot, down=[service])]
+    for cause in dict.fromkeys(causes.values()):
+        services = [service for service, each in causes.items() if each == cause]
+        own = [error_rates[each] for each in _victims((), set(victims), snapshot, down=services)]
         remaining[remaining.index(cause)] = _with_victims(cause, own)
     return remaining
 

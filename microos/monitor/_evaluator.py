@@ -32,6 +32,7 @@ from microos.monitor._findings import LEVELS, UNKNOWN_TIME, Finding, subject_lin
 from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
 from microos.monitor._overload_rules import blame_bottlenecks, with_hangs_as_failures
+from microos.monitor._peering_rules import check_peerings
 from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
 from microos.monitor._recent_calls import WINDOW_MAX
 from microos.monitor._root_causes import ROOT_CHECKS, fold_consequences, without_explained_symptoms
@@ -44,6 +45,7 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *QUORUM_RULES,
     check_network,
     *NODE_RULES,
+    check_peerings,
     *SERVICE_RULES,
     *EVENT_RULES,
     *TASK_RULES,
@@ -221,7 +223,7 @@ class HealthEvaluator:
 
         findings = diagnose(replace(snapshot, seen=self._seen))
         self._findings = self._with_dates_and_links(findings, snapshot.time)
-        self._remember_outages(snapshot.time)
+        self._remember_outages(snapshot)
 
     def _shortages(self) -> dict[str, CpuSupply]:
         return cpu_shortages(self._kernel.members.all(), self._clock.now())
@@ -245,12 +247,15 @@ class HealthEvaluator:
             completed.append(replace(finding, since=since, links=links))
         return completed
 
-    def _remember_outages(self, now: float) -> None:
+    def _remember_outages(self, snapshot: ClusterSnapshot) -> None:
         """Note the current outages, whose failed calls remain in the history after they end."""
+        now = snapshot.time
         self._seen = {key: at for key, at in self._seen.items() if now - at < 2 * WINDOW_MAX}
         for each in self._findings:
             if each.check in ROOT_CHECKS:
                 self._seen[each.check, each.subject] = now
+        for service in snapshot.unserved_imports:
+            self._seen["service_down", service] = now
 
     def _is_network_test_due(self, snapshot: ClusterSnapshot) -> bool:
         """Test sooner when a path may have just broken, or to notice that one was repaired."""

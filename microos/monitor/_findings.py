@@ -17,7 +17,7 @@ Level = Literal["critical", "warning", "info"]
 LEVELS: tuple[Level, ...] = ("critical", "warning", "info")
 """The levels, most urgent first."""
 
-SubjectKind = Literal["cluster", "node", "service", "group", "task", "lock"]
+SubjectKind = Literal["cluster", "node", "service", "group", "task", "lock", "peering"]
 
 
 class FindingLink(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class Finding(msgspec.Struct, frozen=True):
     """
     kind: SubjectKind
     """What `subject` names: a `node`, a `service`, a consumer `group`, a `task` function, a `lock`,
-    or `cluster`.
+    a `peering`, or `cluster`.
     """
     subject: str
     """The name of the affected thing, or an empty string for the cluster as a whole."""
@@ -78,6 +78,7 @@ def subject_link(kind: SubjectKind, subject: str) -> FindingLink:
         "group": FindingLink("Consumer group", f"#/events/groups/{name}"),
         "task": FindingLink("Tasks", f"#/tasks?name={name}"),
         "lock": FindingLink("Locks", "#/locks"),
+        "peering": FindingLink("Service map", "#/overview"),
     }[kind]
 
 

@@ -271,8 +271,12 @@ class Inventory:
         if is_internal(service):
             return
         log = self._kernel.log
-        if self._catalog.instances(service):
+        # Imported instances don't count. They would hide an outage, and outlive their peering.
+        before = [each for each in before if not each.cluster]
+        if self._catalog.own_instances(service):
             self.losses.pop(service, None)
+        elif not before:
+            return
         # A follower leaves an unknown name to the leader, because it may just have been forgotten.
         elif service in self._known or log.leads() or log.is_stale:
             members = self._kernel.members.all()
@@ -291,7 +295,7 @@ class Inventory:
         for name, entry in self._known.items():
             if entry.down_since and entry != before.get(name):
                 self.losses.pop(name, None)  # The log has this outage now.
-            elif not entry.down_since and not self._catalog.instances(name):
+            elif not entry.down_since and not self._catalog.own_instances(name):
                 # If we never saw an instance, `_instances_changed` won't notice that it is gone.
                 self.losses.setdefault(name, ObservedLoss(self._clock.now()))
         self._notify()
@@ -331,7 +335,7 @@ class Inventory:
         now = self._clock.now()
         is_stale = self._kernel.log.is_stale
         for name in sorted({*expected, *losses}):
-            if self._catalog.instances(name):
+            if self._catalog.own_instances(name):
                 continue
             outage = self._service_outage(
                 name, expected.get(name), losses.get(name), now, is_stale=is_stale
@@ -423,7 +427,7 @@ class Inventory:
         """See `Monitor.forget_service`."""
         self._kernel.access.require_scope("forget.service", FORGET_SCOPE)
         await self._kernel.log.barrier(timeout=timeout / 2)
-        if instances := self._catalog.instances(service):
+        if instances := self._catalog.own_instances(service):
             raise RejectedError(
                 f"service {service!r} is still running on {instances[0].name}; stop all of its "
                 f"instances first (`microos services {service}` lists them)",

@@ -181,7 +181,10 @@ class InventoryRecorder:
             if name not in expected  # It came and went before it could be recorded.
         ]
         for name in self._discovery.services():
-            quota = quota_of(self._discovery.instances(name))
+            instances = [each for each in self._discovery.instances(name) if not each.cluster]
+            if not instances:
+                continue  # It is only imported.
+            quota = quota_of(instances)
             entry = expected.get(name)
             if entry is None:
                 candidates.append(ExpectedService(name, quota, first_seen=wall))

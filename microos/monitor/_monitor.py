@@ -226,7 +226,9 @@ class Monitor(Handle):
             ValueError: If `service` is neither running nor listed as down.
         """
         is_down = any(each.name == service for each in self._inventory.service_outages())
-        nodes = () if is_down else nodes_serving(self._discovery, service)
+        instances = self._discovery.instances(service)
+        is_imported = instances and all(each.cluster for each in instances)
+        nodes = () if is_down or is_imported else nodes_serving(self._discovery, service)
         return await self._reports.query_checks(service, nodes, timeout)
 
     async def _instance_counts(self, timeout: float) -> list[MetricFamily]:

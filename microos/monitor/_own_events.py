@@ -114,7 +114,8 @@ class OwnEventObserver:
     def _circuit_changed(self, event: CircuitStateChanged) -> None:
         if (event.before, event.after) == ("closed", "open"):
             number = next(self._numbers)
-            self._add(OwnEvent("breaker.opened", number, event.endpoint, callee=event.node))
+            callee, _, _ = event.node.partition("/")  # An imported instance is `MEMBER/PEERING`.
+            self._add(OwnEvent("breaker.opened", number, event.endpoint, callee=callee))
 
 
 class ClientEventSender:

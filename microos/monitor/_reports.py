@@ -103,6 +103,9 @@ class ClusterChecks(msgspec.Struct, frozen=True):
 class ServiceHealth(msgspec.Struct, frozen=True):
     """The aggregate health of a service's instances, as returned by `node.monitor.services`.
 
+    Imported instances only count for a service that this cluster doesn't run itself. That service
+    is as healthy as the best of them.
+
     Example:
         >>> stock = microos.Service("stock")
         >>> await node.wait_ready()
@@ -250,9 +253,14 @@ class HealthReports:
         return tuple(health[name] for name in sorted(health))
 
     def _health(self, service: str) -> ServiceHealth:
-        found = [instance.health for instance in self._discovery.instances(service)]
-        worst: Health = max(found, key=HEALTH.index, default="passing")
-        return ServiceHealth(service, worst, *(found.count(each) for each in HEALTH))
+        instances = self._discovery.instances(service)
+        health: Health
+        if found := [each.health for each in instances if not each.cluster]:
+            health = max(found, key=HEALTH.index)
+        else:  # Imported instances are alternative ways to the service, so one good one is enough.
+            found = [each.health for each in instances]
+            health = min(found, key=HEALTH.index, default="passing")
+        return ServiceHealth(service, health, *(found.count(each) for each in HEALTH))
 
     def readiness(self) -> Readiness:
         """Return whether this node should receive traffic, along with its check results.

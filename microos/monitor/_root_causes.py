@@ -5,6 +5,7 @@
 | `no_leader` | `node_down`, `under_replicated`, `replacement_paused` |
 | `node_down` | `under_replicated`, `quorum_at_risk` |
 | `service_down` | `error_rate`, `no_instance`, backlogs, a `node_down` that is a warning |
+| `peering` | the `error_rate` of a service that no cluster can serve |
 | a process that has stopped | `network_path` |
 
 A finding is only omitted while its cause is reported, or is known to have just ended. CPU
@@ -60,7 +61,7 @@ def _last_seen_down(snapshot: ClusterSnapshot) -> dict[str, float]:
     for outage in snapshot.outages:
         if outage.kind == "service" and outage.is_overdue:
             times[outage.name] = snapshot.time
-    return times
+    return times | dict.fromkeys(snapshot.unserved_imports, snapshot.time)
 
 
 def _stopped(snapshot: ClusterSnapshot) -> set[str]:

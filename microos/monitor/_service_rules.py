@@ -53,6 +53,8 @@ def _check_outages(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             problem = f"service {name} is down"
             if outage.last_node:
                 problem += f"; its last instance ran on {outage.last_node}"
+            if clusters := snapshot.clusters_serving(name):
+                problem += f"; its calls go to cluster {format_names(clusters)}"
             yield Finding(
                 "service_down",
                 "critical",
@@ -77,8 +79,11 @@ def _describe_checks(snapshot: ClusterSnapshot, service: str) -> str:
 
 
 def _check_health(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    imported = {each.service for each in snapshot.imported}
     for service in snapshot.services:
         name = service.service
+        if name in imported and not snapshot.instances.get(name):
+            continue  # `check_peerings` reports a service that is only imported.
         if service.critical or service.warning:
             state = "critical" if service.critical else "degraded"
             is_registered = any(each.is_registered for each in snapshot.instances.get(name, ()))

@@ -25,6 +25,8 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import CpuSupply, health_of
 from microos._kernel.membership.ring_membership import RingAdvert, advert_of, may_hold_log
 from microos._kernel.statistics import NodeStatistics
+from microos._peering.peerings import Peerings
+from microos._peering.status import PeeringStatus
 from microos.config._config import Config
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility, Standing
@@ -65,7 +67,7 @@ DEADLINE_MARGIN = 0.05
 """Seconds added to the timeout of a snapshot's queries, so that they can return partial results."""
 
 STARTUP_GRACE = 10.0
-"""Seconds for which a new client may be unready or unresponsive without being reported."""
+"""Seconds for which a new client or peering may be unready without being reported."""
 
 
 class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +84,7 @@ class HealthSources(msgspec.Struct, frozen=True, kw_only=True):
     kv: Kv
     lease_ages: LeaseAges
     member_crashes: MemberCrashes
+    peerings: Peerings
     reports: HealthReports
     sync: Sync
     task_inspector: TaskInspector
@@ -181,7 +184,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     locks: tuple[LockUsage, ...] = ()
     """Empty without a leader, because the leases in the local replica may have expired long ago."""
     standings: tuple[tuple[Instance, Standing], ...] = ()
-    """Each reachable instance, with its standing."""
+    """Each reachable instance of this cluster, with its standing."""
     lock_settings: SyncSettings = msgspec.field(default_factory=SyncSettings)
     thresholds: MonitorSettings = MonitorSettings()
     has_secret: bool = False
@@ -189,9 +192,27 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     cluster_label: str = "local"
     """The `cluster` setting, which a new node needs. `own.cluster` is the cluster's ID instead."""
     instances: dict[str, tuple[Instance, ...]] = {}
-    """The instances of each service."""
+    """This cluster's own instances of each service."""
+    imported: tuple[Instance, ...] = ()
+    peerings: tuple[PeeringStatus, ...] = ()
+    """The peerings that have had `STARTUP_GRACE` to connect."""
     rollbacks: tuple[tuple[Rollback, list[Instance]], ...] = ()
     """Each rollback that is in force, with the instances that still run its version."""
+
+    def clusters_serving(self, service: str) -> list[str]:
+        """Return the names of the peerings that have a usable instance of a service."""
+        usable = (each for each in self.imported if each.health != "critical")
+        return sorted({each.cluster for each in usable if each.service == service})
+
+    @property
+    def unserved_imports(self) -> dict[str, str]:
+        """The imported services that no cluster can serve, each with one of its peerings."""
+        return {
+            service: peering.name
+            for peering in self.peerings
+            for service in peering.services
+            if not (self.instances.get(service) or self.clusters_serving(service))
+        }
 
     @property
     def join_command(self) -> str:
@@ -252,6 +273,7 @@ class _SnapshotReader:
             nursery.start_soon(self._try_reading, "the tasks", self._read_tasks)
             nursery.start_soon(self._try_reading, "the durable buckets", self._read_durable)
             nursery.start_soon(self._try_reading, "the health checks", self._read_checks)
+            nursery.start_soon(self._try_reading, "the peerings", self._read_peerings)
         # Nodes that joined or left in the meantime would otherwise look unready or unresponsive.
         settled &= _settled_nodes(self._kernel)
         return self._assemble(settled)
@@ -319,6 +341,10 @@ class _SnapshotReader:
         failing = await self._node.reports.failing_checks(self._timeout)
         self._fields["checks"] = tuple(failing.checks)
 
+    async def _read_peerings(self) -> None:
+        statuses = await self._node.peerings.statuses(self._timeout)
+        self._fields["peerings"] = tuple([each for each in statuses if each.age >= STARTUP_GRACE])
+
     # Local state.
 
     def _assemble(self, settled: set[NodeId]) -> ClusterSnapshot:
@@ -354,7 +380,8 @@ class _SnapshotReader:
             lock_settings=kernel.settings.sync,
             thresholds=kernel.settings.monitor,
             services=node.reports.services(),
-            instances={name: node.discovery.instances(name) for name in node.discovery.services()},
+            instances={name: self._own_instances(name) for name in node.discovery.services()},
+            imported=tuple([each for each in node.discovery.all_instances() if each.cluster]),
             rollbacks=tuple(rolled_back(node.config, node.discovery)),
             has_secret=kernel.settings.secret is not None,
             cluster_label=kernel.settings.cluster,
@@ -368,8 +395,12 @@ class _SnapshotReader:
             **self._fields,
         )
 
+    def _own_instances(self, service: str) -> tuple[Instance, ...]:
+        return tuple([each for each in self._node.discovery.instances(service) if not each.cluster])
+
     def _standings(self) -> tuple[tuple[Instance, Standing], ...]:
-        instances = [each for each in self._node.discovery.all_instances() if each.reachable]
+        listed = self._node.discovery.all_instances()
+        instances = [each for each in listed if each.reachable and not each.cluster]
         return tuple([(each, self._node.eligibility.standing_of(each)) for each in instances])
 
     def _ring_status(self) -> _RingStatus:

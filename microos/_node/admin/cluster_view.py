@@ -32,6 +32,8 @@ Period = Literal[300, 900, 3600, 21600, 86400]
 
 HealthLevel = Literal["ok", "warn", "error"]
 
+_LEVELS: dict[str, HealthLevel] = {"passing": "ok", "warning": "warn", "critical": "error"}
+
 MAX_AGE = 1.0
 """Seconds for which the other nodes' reports are cached and shared between requests."""
 
@@ -104,6 +106,8 @@ class TrafficSummary:
             for (caller, service), calls in calls_by_edge.items()
         ]
         """The call rates from each caller to each service that it has called."""
+        self.forwarded = traffic.group_by(traffic_keys.by_peering)
+        """The attempts sent to other clusters, keyed by service and peering."""
         self.cpu = {name: traffic.cpu(name) for name in reports.nodes}
         """Each node's CPU usage over the period, as a fraction of one core."""
 
@@ -113,7 +117,7 @@ class TrafficSummary:
         """Cache each total while we are in a worker thread, so as not to block the event loop."""
         _ = self.requests.total
         groups = self.services, self.endpoints, self.kinds, self.instances, self.handlers
-        for group in (*groups, self.routes):
+        for group in (*groups, self.routes, self.forwarded):
             for series in group.values():
                 _ = series.total
 
@@ -178,9 +182,16 @@ class ClusterView:
         self.statistics = node.statistics()
         self.members = current_members(node)
         self.states = {member.name: member.state.name.lower() for member in self.members}
-        self.down_since = {each.service: each.down_since for each in node.monitor.services()}
+        self._health = {each.service: each for each in node.monitor.services()}
+        self.down_since = {name: each.down_since for name, each in self._health.items()}
         """When each service lost its last instance, or None if it has instances."""
-        self.services = {name: node.discovery.instances(name) for name in self.down_since}
+        self.services: dict[str, list[Instance]] = {}
+        """This cluster's own instances of each service."""
+        self.imported: dict[str, list[Instance]] = {}
+        for name in self._health:
+            listed = node.discovery.instances(name)
+            self.services[name] = [each for each in listed if not each.cluster]
+            self.imported[name] = [each for each in listed if each.cluster]
         self.served: dict[str, list[Instance]] = {name: [] for name in self.states}
         """The instances on each node, by node name."""
         for instances in self.services.values():
@@ -234,22 +245,26 @@ class ClusterView:
         return self.now - milliseconds(self.traffic.reports.clock - member.since)
 
     def findings_about(self, service: str) -> list[Finding]:
-        """Return the findings about a service, and about the nodes that it runs on."""
+        """Return the findings about a service, and about the nodes or peerings that provide it."""
         instances = self.services.get(service, ())
         nodes = (("node", each.name) for each in instances if not each.is_registered)
         subjects = {("service", service), *nodes}
+        if not instances:
+            subjects |= {("peering", each.cluster) for each in self.imported.get(service, ())}
         return [each for each in self.findings if (each.kind, each.subject) in subjects]
 
     def health(self, service: str) -> HealthLevel:
         """Return a service's health. Trouble on a node only degrades the services that it runs."""
-        if not self.services.get(service):
-            # A service that has only just lost its last instance has no finding yet.
-            return "error"
         levels: list[HealthLevel] = []
+        if not self.services.get(service):
+            if not self.imported.get(service):
+                # A service that has only just lost its last instance has no finding yet.
+                return "error"
+            levels.append(_LEVELS[self._health[service].health])
         for finding in self.findings_about(service):
             if finding.kind == "service":
                 levels.append(level_of(finding))
-            elif finding.level == "critical":
+            elif finding.kind == "node" and finding.level == "critical":
                 levels.append("warn")
         return worst_level(levels)
 

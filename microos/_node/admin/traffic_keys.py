@@ -35,5 +35,11 @@ def by_instance(caller: str, kind: str, name: str) -> tuple[str, str] | None:
     return (service, target) if is_listed else None
 
 
+def by_peering(caller: str, kind: str, name: str) -> tuple[str, str] | None:
+    service, _, target = name.partition("@")
+    peering, is_imported, _ = target.partition("@")  # An imported instance is `PEERING@MEMBER`.
+    return (service, peering) if kind == "attempt" and is_imported else None
+
+
 def by_handler(node: str, kind: str, name: str) -> tuple[str, str] | None:
     return (name, node) if kind == "handler" else None

@@ -31,15 +31,20 @@ from microos._node.admin.operations.dashboard import (
 )
 from microos._node.admin.output import project
 from microos._node.admin.registry import AdminCaller, http_operation
+from microos._node.internals import features_of
 from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
+    from microos._peering.status import PeeringStatus
     from microos.discovery._instance import Instance
+    from microos.event import Event
     from microos.metrics._traffic import CallSeries
 
 TOPICS_TIMEOUT = 2.0
 """Seconds that the service map waits for the event store."""
+
+PEERINGS_TIMEOUT = 1.0
 
 
 class ServiceMapEntry(CallRates):
@@ -64,12 +69,24 @@ class TopicFlow(Struct):
     subscribers: list[TopicSubscriber] = []
 
 
+class PeeringMapEntry(Struct):
+    name: str
+    """`peering NAME`, as in edges and publishers. No service has a space in its name."""
+    health: HealthLevel
+    state: str
+    latency: float | None
+    """The round-trip time in seconds, or null if the peering is down."""
+    lag: float | None
+    """The seconds for which events may have been waiting, or null if nobody copies any."""
+
+
 class ServiceMap(Struct):
     services: list[ServiceMapEntry]
     edges: list[CallEdge]
     topics: list[TopicFlow]
     topics_error: str
     """Why some publishers or consumer groups are missing, if they are."""
+    peerings: list[PeeringMapEntry]
 
 
 async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[TopicFlow], str]:
@@ -123,7 +140,7 @@ class _TopicFlows:
         for topic in self.topics.values():
             with suppress_gap():
                 latest = await events.search(topic.name, since=since, limit=32, reverse=True)
-                topic.publishers = sorted({self._publisher_name(event.origin) for event in latest})
+                topic.publishers = sorted({self._publisher_name(event) for event in latest})
 
     def _add(self, patterns: tuple[str, ...], subscriber: TopicSubscriber) -> None:
         from microos.event._topic import may_see
@@ -135,32 +152,56 @@ class _TopicFlows:
             if subscriber not in topic.subscribers:
                 topic.subscribers.append(subscriber)
 
-    def _publisher_name(self, origin: str) -> str:
+    def _publisher_name(self, event: Event[Any]) -> str:
         """Name a publisher like a caller, so that an application's workers share one box."""
         from microos.metrics._traffic import application_of
 
-        served = self._cluster.served.get(origin, ())
-        return served[0].service if len(served) == 1 else application_of(origin)
+        if event.cluster:
+            return f"peering {event.cluster}"
+        served = self._cluster.served.get(event.origin, ())
+        return served[0].service if len(served) == 1 else application_of(event.origin)
 
 
 @http_operation(
     "dashboard.service_map", "GET /service-map", scope="microos:node:read", resource="history"
 )
 async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) -> ServiceMap:
-    """Return the services and the calls and events between them."""
+    """Return the services and peerings, and the calls and events between them."""
     cluster = await ClusterView.with_traffic(caller, span)
-    edges = cluster.traffic.edges
+    traffic = cluster.traffic
     topics, topics_error = await _topic_flows(cluster, caller)
 
     # Also include non-service callers, and services that received calls but have no instances.
     names = list(cluster.services)
-    for edge in edges:
+    for edge in traffic.edges:
         names += [edge.source, edge.to]
     for topic in topics:
         names += topic.publishers
         names += [subscriber.service for subscriber in topic.subscribers]
-    entries = [_map_entry(cluster, name) for name in dict.fromkeys(names)]
-    return ServiceMap(entries, edges, topics, topics_error)
+
+    statuses = await features_of(node).peering.statuses(PEERINGS_TIMEOUT)
+    peerings = {f"peering {each.name}": each for each in statuses}
+    forwarded = [
+        CallEdge(
+            *rates_of(traffic.forwarded.get((service, each.name), traffic.idle)), service, name
+        )
+        for name, each in peerings.items()
+        for service in each.services
+    ]
+    names += [edge.source for edge in forwarded]
+    return ServiceMap(
+        [_map_entry(cluster, name) for name in dict.fromkeys(names) if name not in peerings],
+        [*traffic.edges, *forwarded],
+        topics,
+        topics_error,
+        [_peering_entry(cluster, name, each) for name, each in peerings.items()],
+    )
+
+
+def _peering_entry(cluster: ClusterView, name: str, status: PeeringStatus) -> PeeringMapEntry:
+    subject = ("peering", status.name)
+    findings = [each for each in cluster.findings if (each.kind, each.subject) == subject]
+    return project(PeeringMapEntry, status, name=name, health=worst_level(map(level_of, findings)))
 
 
 def _map_entry(cluster: ClusterView, name: str) -> ServiceMapEntry:
@@ -206,6 +247,8 @@ class ServiceTraffic(CallHistory):
     instances_up: int
     down_since: int | None
     """When the service lost its last instance, in Unix milliseconds, or null if it has any."""
+    clusters: list[str]
+    """The peerings that import the service. The counts above leave out their instances."""
 
 
 @http_operation(
@@ -231,6 +274,7 @@ def _traffic_of(cluster: ClusterView, name: str) -> ServiceTraffic:
         instances=len(instances),
         instances_up=sum(instance.state == "alive" for instance in instances),
         down_since=milliseconds(down_since) if down_since else None,
+        clusters=sorted({instance.cluster for instance in cluster.imported[name]}),
     )
 
 
@@ -267,6 +311,8 @@ class InstanceTraffic(CallRates):
     """The latency of the handlers alone, without the time that calls wait before they start."""
     is_registered: bool = False
     """Whether `node` is the ID of a registered instance, which has no node."""
+    cluster: str = ""
+    """The peering that imports the instance, in which case `node` is `PEERING@MEMBER`."""
 
 
 class EndpointTraffic(CallHistory):
@@ -316,7 +362,8 @@ async def describe(
     traffic = cluster.traffic
     calls = traffic.of_service(name)
     functions = node.discovery.endpoints(name)
-    instances = [_instance_traffic(traffic, each) for each in cluster.services[name]]
+    listed = [*cluster.services[name], *cluster.imported[name]]
+    instances = [_instance_traffic(traffic, each) for each in listed]
     endpoints = [_endpoint_traffic(cluster, name, function) for function in functions]
 
     # A `ServiceDetail` has the fields of the service's summary, plus those that are given here.
@@ -353,6 +400,7 @@ def _instance_traffic(traffic: TrafficSummary, instance: Instance) -> InstanceTr
         health=instance.health,
         handler_p99_ms=handlers.quantile(0.99),
         is_registered=instance.is_registered,
+        cluster=instance.cluster,
     )
 
 

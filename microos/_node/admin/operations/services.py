@@ -99,7 +99,8 @@ def _health_cell(row: Mapping[str, Any]) -> str:
 
 def _catalog(columns: str) -> Renderer:
     def show(rows: Any, _: Arguments) -> Output:
-        yield TextTable(rows, columns, health=_health_cell)
+        is_imported = any(row.get("cluster") for row in rows)
+        yield TextTable(rows, f"{columns} cluster" if is_imported else columns, health=_health_cell)
         if any(row["stale"] for row in rows):
             yield StderrNotice(
                 "warning: the node has lost contact with most members, so this list may be stale"
@@ -121,7 +122,7 @@ async def services(node: Node) -> list[ServiceSummary]:
         ServiceSummary(
             each.service,
             each.health,
-            len(discovery.instances(each.service)),
+            each.passing + each.warning + each.critical,
             discovery.endpoints(each.service),
             discovery.is_stale,
             each.down_since,

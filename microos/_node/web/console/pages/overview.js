@@ -155,7 +155,8 @@ function KeyMetrics({ metrics, store: { slots, fully_replicated }, raft }) {
 
 function MapSection({ map }) {
   const [showAll, setShowAll] = useState(false);
-  const count = map && map.services.length + (map.topics?.length ?? 0);
+  const count =
+    map && map.services.length + (map.topics?.length ?? 0) + (map.peerings?.length ?? 0);
   const subset = map?.services.every(({ health }) => health === "ok")
     ? "Busiest services "
     : "Services with alerts ";

@@ -1,7 +1,14 @@
-// The service map: a layered graph of the calls and events between services.
+// The service map: a layered graph of the calls and events between services and peerings.
 import { useState } from "preact/hooks";
 import { useWidth } from "../charts.js";
-import { errorLevel, formatMs, formatNumber, formatPercent, formatRate } from "../format.js";
+import {
+  errorLevel,
+  formatMs,
+  formatNumber,
+  formatPercent,
+  formatRate,
+  formatSeconds,
+} from "../format.js";
 import { html } from "../html.js";
 
 const BOX_HEIGHT = 46;
@@ -9,11 +16,12 @@ const ROW_HEIGHT = 118;
 
 const worstFirst = (a, b) => b.error_rate - a.error_rate || b.rate - a.rate;
 
-// Adds a box for each topic, named "topic NAME" because a service can't have a space in its name.
-// All of a service's subscriptions to one topic share an edge.
-function withTopics({ services, edges, topics = [] }) {
+// Adds a box for each peering and topic, named "topic NAME" because a service can't have a space in
+// its name. All of a service's subscriptions to one topic share an edge.
+function withTopics({ services, edges, topics = [], peerings = [] }) {
   const idle = { rate: 0, error_rate: 0, isEvent: true };
   const graph = { services: [...services], edges: [...edges] };
+  graph.services.push(...peerings.map((each) => ({ ...each, rate: 0, isPeering: true })));
   for (const { name: topic, publishers, subscribers } of topics) {
     const name = `topic ${topic}`;
     const healthOf = (list) => (list.some(({ health }) => health !== "ok") ? "warn" : "ok");
@@ -47,12 +55,14 @@ function findBackEdges({ services, edges }) {
 }
 
 // Reduces a large map to `limit` services: the unhealthy or else the busiest, and their neighbors.
+// Peerings are always shown.
 function reduceMap({ services, edges }, limit) {
   if (services.length <= limit) return { services, edges };
   const unhealthy = services.filter(({ health }) => health !== "ok");
   const busiest = services.toSorted((a, b) => b.rate - a.rate).slice(0, 4);
   const seeds = (unhealthy.length ? unhealthy : busiest).slice(0, limit);
-  const keep = new Set(seeds.map(({ name }) => name));
+  const peerings = services.filter(({ isPeering }) => isPeering);
+  const keep = new Set([...seeds, ...peerings].map(({ name }) => name));
   for (const { from, to } of edges.toSorted(worstFirst)) {
     if (keep.size < limit && keep.has(from) !== keep.has(to)) keep.add(from).add(to);
   }
@@ -163,7 +173,7 @@ function layOut(graph, width, vertical) {
 }
 
 function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActive }) {
-  const { name, health, topic } = service;
+  const { name, health, topic, isPeering, state } = service;
   const rate = formatRate(service.rate);
   const latency = formatMs(service.p99_ms);
   let href = `#/services/${name}`;
@@ -178,6 +188,13 @@ function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActi
     details = lag ? `lag ${formatNumber(lag)}` : "topic";
     const names = subscribers.map((each) => each.group || each.service);
     label = `Topic ${topic}, consumed by ${names.join(", ")}`;
+  }
+  if (isPeering) {
+    const roundTrip = service.latency != null && formatMs(1000 * service.latency);
+    const lag = service.lag != null && `lag ${formatSeconds(service.lag)}`;
+    href = "#/services";
+    details = [roundTrip, lag].filter(Boolean).join(", ");
+    label = `${name}: ${state}${details && `, ${details}`}`;
   }
   const room = Math.floor((width - 14) / 7.4); // Characters
   const fullTitle = topic ?? name;
@@ -194,8 +211,14 @@ function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActi
     >
       <title>${fullTitle}</title>
       <rect class="box" x=${x} y=${y} width=${width} height=${BOX_HEIGHT} rx=${topic ? 14 : 4} />
-      <text x=${x + 10} y=${y + 19} font-weight="600">${title}</text>
-      <text class="s" x=${x + 10} y=${y + 35}>${details}</text>
+      <text x=${x + 10} y=${y + (isPeering ? 15 : 19)} font-weight="600">${title}</text>
+      ${
+        isPeering &&
+        html`
+          <text class="s" x=${x + 10} y=${y + 28}>${state}</text>
+        `
+      }
+      <text class="s" x=${x + 10} y=${y + (isPeering ? 40 : 35)}>${details}</text>
     </a>
   `;
 }
@@ -220,7 +243,9 @@ export function ServiceMap({ data, showAll }) {
   const isLabeled = (edge) => {
     if (edge.isEvent && !edge.groups?.length) return false;
     if (edge.from === active) return true;
-    const isRelevant = active ? edge.to === active : edge.isEvent || errorLevel(edge.error_rate);
+    const isForwarded = edge.rate > 0 && edge.to.startsWith("peering ");
+    const isNotable = edge.isEvent || isForwarded || errorLevel(edge.error_rate);
+    const isRelevant = active ? edge.to === active : isNotable;
     return isRelevant && worstCalls.get(edge.to) === edge;
   };
 

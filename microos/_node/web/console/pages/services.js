@@ -64,10 +64,15 @@ function VersionTag({ version, share }) {
 }
 
 function ServiceRow({ service }) {
-  const { name, health, instances, instances_up, down_since } = service;
+  const { name, health, instances, instances_up, down_since, clusters } = service;
   const tags = Object.entries(service.versions).map(
     ([version, share]) => html`
       <${VersionTag} version=${version} share=${share} />
+    `,
+  );
+  const imports = clusters.map(
+    (cluster) => html`
+      <span class="tag">cluster ${cluster}</span>
     `,
   );
   const down = html`
@@ -78,6 +83,7 @@ function ServiceRow({ service }) {
   const degraded = html`
     <span class="warn">${instances_up} of ${instances}</span>
   `;
+  const count = instances_up === instances ? instances || "imported" : degraded;
   return html`
     <tr class="go">
       <td>
@@ -88,8 +94,8 @@ function ServiceRow({ service }) {
           </span>
         </span>
       </td>
-      <td class="wide"><span class="row" style="gap:.25rem">${tags}</span></td>
-      <td class="mid">${down_since ? down : instances_up === instances ? instances : degraded}</td>
+      <td class="wide"><span class="row" style="gap:.25rem">${tags}${imports}</span></td>
+      <td class="mid">${down_since ? down : count}</td>
       <${CallStatsCells} stats=${service} />
     </tr>
   `;
@@ -314,8 +320,17 @@ function Instances({ service, instances, alerts, isFailing }) {
     alerts.find(({ links }) => links.some(({ href }) => isAbout(node, href)))?.level;
   const pageOf = (node, isRegistered) =>
     isRegistered ? `#/traces?service=${service}&node=${node}` : `#/nodes/${node}`;
+  const renderName = (name, cluster, isRegistered) => {
+    const node = cluster ? name.slice(`${cluster}@`.length) : name;
+    return html`
+      <a class="cover" href=${pageOf(node, isRegistered)}>
+        ${cluster ? `cluster ${cluster}, via ${node}` : node}
+      </a>
+    `;
+  };
   const renderInstance = ({
     node,
+    cluster,
     is_registered,
     state,
     health,
@@ -333,7 +348,7 @@ function Instances({ service, instances, alerts, isFailing }) {
           <${StatusIcon}
             status=${(state === "alive" && (CHECK_ICONS[health] || levelOf(node))) || state}
           />
-          <a class="cover" href=${pageOf(node, is_registered)}>${node}</a>
+          ${renderName(node, cluster, is_registered)}
         </span>
       </td>
       <td>${version}</td>
@@ -392,7 +407,12 @@ function ServiceDetail({ name }) {
       isFailing=${Boolean(errorLevel(service.error_rate))}
     />
     <div class="half">
-      <${TrafficSplit} service=${service} />
+      ${
+        Object.keys(service.versions).length > 0 &&
+        html`
+          <${TrafficSplit} service=${service} />
+        `
+      }
     </div>
   `;
   const renderData = (service) => html`
@@ -413,7 +433,7 @@ function ServiceDetail({ name }) {
         <${Latency} service=${service} />
         <${Connections} service=${service} />
       </div>
-      ${!service.down_since && renderRunning(service)}
+      ${service.instances.length > 0 && renderRunning(service)}
     </div>
     ${endpoint && dialog}
   `;

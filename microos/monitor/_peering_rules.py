@@ -1,0 +1,60 @@
+"""The health rule for peerings, which gives each of them at most one finding."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from microos._peering.status import PeeringStatus
+from microos.monitor._findings import Finding, format_names
+from microos.monitor._snapshot import DATA_LOSS_WINDOW, ClusterSnapshot
+
+
+def check_peerings(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report each peering that has a problem. It is critical if calls have nowhere else to go."""
+    unserved = snapshot.unserved_imports
+    for peering in snapshot.peerings:
+        remedies = dict(_problems(peering, snapshot))
+        if remedies:
+            yield Finding(
+                "peering",
+                "critical" if unserved.keys() & peering.services else "warning",
+                kind="peering",
+                subject=peering.name,
+                problem=f"peering {peering.name} {'; it '.join(remedies)}",
+                advice="; ".join(remedies.values()),
+            )
+
+
+def _problems(peering: PeeringStatus, snapshot: ClusterSnapshot) -> Iterator[tuple[str, str]]:
+    """Yield each of a peering's problems, with its remedy."""
+    name = peering.name
+    if peering.state != "connected":
+        yield (
+            f"is {peering.state}: {peering.problem}",
+            f"check cluster {name}, its export, and the way to {format_names(peering.urls)}",
+        )
+
+    unhealthy = [
+        service
+        for service in peering.services
+        if not snapshot.instances.get(service) and name not in snapshot.clusters_serving(service)
+    ]
+    if unhealthy and peering.state != "down":
+        yield (
+            f"has no healthy instance of {format_names(unhealthy)}",
+            f"run `microos doctor` in cluster {name}",
+        )
+
+    lag = peering.lag or 0.0
+    if lag >= snapshot.thresholds.consumer_delay and peering.state != "down":
+        yield (
+            f"is lagging: events have waited for up to {lag:.0f} s",
+            "if `microos peering list` doesn't show it catching up, check the bandwidth between "
+            "the clusters, or import fewer topics",
+        )
+
+    if peering.lost_at and snapshot.time - peering.lost_at < DATA_LOSS_WINDOW:
+        yield (
+            "has lost events in the last day: they expired before they were copied",
+            f"publish the lost events again, and lengthen the retention in cluster {name}",
+        )
