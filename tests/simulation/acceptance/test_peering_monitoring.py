@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
@@ -29,9 +30,9 @@ async def price() -> str:
     return await microos.current_node().call(quote, timeout=1.0)
 
 
-def simulate(seed: int, layouts: Any, **options: Any) -> Any:
+def simulate(seed: int, layouts: Any) -> Callable[[Callable[[Clusters], Awaitable[None]]], None]:
     """Return a decorator that runs a scenario at once."""
-    decorate = testing.clusters(layouts, seed=seed, backend="trio", **options)
+    decorate = testing.clusters(layouts, seed=seed, backend="trio")
     return lambda scenario: decorate(scenario)()
 
 
@@ -46,7 +47,7 @@ def health(world: Clusters) -> dict[str, str]:
     return {each.service: each.health for each in world["eu"][0].monitor.services()}
 
 
-async def gauges(world: Clusters) -> dict[str, float]:
+async def gauges(world: Clusters) -> dict[str, object]:
     families = await world["eu"][0]._kernel.telemetry.cluster_collectors["peerings"](1.0)
     return {family.name: sample.value for family in families for sample in family.samples}
 
