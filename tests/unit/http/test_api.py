@@ -53,7 +53,7 @@ STATISTICS = {"rate", "error_rate", "p50_ms", "p99_ms"}
 HISTORIES = {"rate_history", "error_rate_history"}
 SERVICE = {
     *("name", "health", "versions", "instances", "instances_up", "down_since", "rejection_rate"),
-    "shed_rate",
+    *("shed_rate", "clusters"),
     *(STATISTICS | HISTORIES),
 }
 
