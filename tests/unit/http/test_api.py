@@ -278,6 +278,7 @@ def test_responses_match_the_documented_schema(
             assert [each["id"] for each in get("/tasks?state=scheduled")] == ["o/1"]
             assert get("/tasks/o%2F1")["arguments_json"] == '{"0":7}'
             assert (get("/task-counts")[0]["scheduled"], get("/schedules")) == (1, [])
+            assert get("/peerings") == []
             assert unchecked == {"/changes", "/events", "/events/tail", "/logs/tail"}
 
             for path, status, word in (
