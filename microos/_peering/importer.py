@@ -81,9 +81,10 @@ class ServiceImporter:
         except MicroosError as error:
             if self._clock.now() < self._polled_at + HEALTH_TTL:
                 return  # One node behind the load balancer may just be restarting.
-            if isinstance(error, LimitError):
-                self._exported = {}  # They don't fit into our record.
-            self._announce(is_connected=False)
+            try:
+                self._announce(is_connected=False)
+            except LimitError:  # The services don't fit into our record.
+                self._catalog.publish_imported(self._peering.name, ())
             self._set_state(is_connected=False, problem=str(error))
 
     def _add_sample(self, round_trip: float) -> None:

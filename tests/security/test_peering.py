@@ -263,3 +263,25 @@ def test_a_mistake_in_adding_a_peering_is_named(changes: Any, message: str, seed
         assert await world["eu"].ask(0, "peering.list") == []
 
     scenario()
+
+
+@pytest.mark.slow
+def test_a_member_without_room_for_the_imports_reports_that(seed: int) -> None:
+    others = [microos.Service(f"own{number}") for number in range(200)]
+    names = [f"imported{number}" for number in range(60)]
+
+    @testing.clusters({"eu": (1, payroll, *others), "us": (1,)}, seed=seed)
+    async def scenario(world: testing.Clusters) -> None:
+        export = await world["us"].ask(0, "peering.export", name="eu", services=names)
+        arguments = {"urls": world.urls("us"), "credential": export["credential"]}
+        await world["eu"].ask(
+            0, "peering.add", name="us", services=names, allow_http=True, **arguments
+        )
+        await world["eu"].sleep(2)
+
+        (status,) = await world["eu"].ask(0, "peering.list")
+        assert status["state"] == "down"
+        assert "announce fewer services" in status["problem"]
+        assert await world["eu"][0].call(salaries) == 2
+
+    scenario()
