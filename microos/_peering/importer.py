@@ -40,6 +40,7 @@ LATENCY_CHANGE_MIN = 0.002
 _UNKNOWN = ExportedService("critical", {})
 
 _decode_outcome: Decoder[CallResult | FailureFrame] = Decoder(CallResult | FailureFrame)
+_decode_result: Decoder[CallResult] = Decoder(CallResult)
 
 
 class ServiceImporter:
@@ -139,8 +140,10 @@ class ServiceImporter:
         finally:
             self._calls -= 1
 
+        # Only a result may be large. Passing on an error with a million fields would take seconds.
+        decode = _decode_outcome if len(response) <= limits.RPC_FRAME_MAX else _decode_result
         with self._remote.decoding():
-            outcome = _decode_outcome(response)
+            outcome = decode(response)
         if isinstance(outcome, FailureFrame):
             raise frame_to_error(outcome)
         return HandlerResponse(outcome.body, outcome.metadata)

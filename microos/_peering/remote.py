@@ -133,7 +133,8 @@ class RemoteCluster:
             return response.body
         if response.media_type == MEDIA_TYPE:
             with self.decoding():
-                message = _decode_failure(response.body).message[:MESSAGE_LENGTH]
+                failure = _decode_failure(response.body[: limits.RPC_FRAME_MAX])
+            message = failure.message[:MESSAGE_LENGTH]
             raise UnavailableError(
                 f"cluster {name!r} refused the request: {message!r}", reason="connection_lost"
             )

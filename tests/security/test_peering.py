@@ -26,7 +26,7 @@ from microos._peering.messages import (
 from microos.discovery._record import EndpointOptions
 from microos.event._log.state_machine import CopyOffset
 from microos.event._record import FAILED_GROUP, EventRecord
-from microos.rpc.messages import FailureFrame
+from microos.rpc.messages import ErrorSubclass, FailureFrame
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer
 
 pytestmark = pytest.mark.sim
@@ -142,6 +142,11 @@ def response(body: bytes, status: int = 200, media_type: str = MEDIA_TYPE) -> by
     return f"{head}\r\nconnection: close\r\n\r\n".encode() + body
 
 
+def bloated_error() -> bytes:
+    subclass = ErrorSubclass(["Bloated"], {str(number): b"" for number in range(20_000)})
+    return encode(FailureFrame(1, None, "RejectedError", "", "", subclass=subclass))
+
+
 class HostileProvider:
     """Exports `rate` and `order.*`, and responds to calls and reads as the test says."""
 
@@ -176,11 +181,13 @@ class HostileProvider:
         (response(b"\xc1"), microos.UncertainError),
         (response(b"abc")[:-1], microos.UncertainError),
         (b"", microos.UncertainError),
+        (response(bloated_error()), microos.UncertainError),
+        (response(bloated_error(), 400), microos.UncertainError),
         (response(b"", 404, "text/html"), microos.UnavailableError),
         (response(b"", 413, "text/html"), microos.LimitError),
         pytest.param(response(bytes(17 << 20)), microos.UncertainError, marks=pytest.mark.slow),
     ],
-    ids=["502", "503", "page", "garbage", "cut", "hang", "404", "413", "huge"],
+    ids=["502", "503", "page", "garbage", "cut", "hang", "fields", "400", "404", "413", "huge"],
 )
 def test_a_bad_response_fails_the_call_and_nothing_is_sent_twice(
     data: bytes, error: type[Exception], seed: int
