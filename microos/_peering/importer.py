@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections import deque
 from math import inf
 
+from msgspec.structs import replace
+
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
@@ -19,7 +21,7 @@ from microos._peering.messages import CallRequest, CallResult, ExportedService
 from microos._peering.remote import RemoteCluster
 from microos._peering.state_machine import Peering
 from microos.discovery._catalog import ServiceCatalog
-from microos.discovery._record import DEFAULT_OPTIONS, ImportedFrom, ServiceRecord
+from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions, ImportedFrom, ServiceRecord
 from microos.errors import LimitError, MicroosError, OverloadedError, UnavailableError
 from microos.rpc.failure import frame_to_error
 from microos.rpc.messages import JSON, REPEATABLE, FailureFrame, HandlerResponse
@@ -36,6 +38,9 @@ LATENCY_SAMPLES = 10
 LATENCY_CHANGE = 0.2
 LATENCY_CHANGE_MIN = 0.002
 """The latency is only announced again once it has changed by 20% plus 2 ms."""
+
+TIMEOUT_MAX = 300.0
+"""The longest default timeout that we adopt, so that the other cluster can't hold calls forever."""
 
 _UNKNOWN = ExportedService("critical", {})
 
@@ -100,7 +105,7 @@ class ServiceImporter:
         for name in self._peering.services:
             service = self._exported.get(name, _UNKNOWN)
             health = service.health if is_connected else "critical"
-            endpoints = service.endpoints
+            endpoints = {key: _bounded(each) for key, each in service.endpoints.items()}
             record = ServiceRecord(
                 name,
                 endpoints=tuple(endpoints),
@@ -175,3 +180,7 @@ class ServiceImporter:
         )
         # The call's own deadline cancels us, so this needs no timeout.
         return await self._remote.post(connection, "call", encode(request), inf)
+
+
+def _bounded(options: EndpointOptions) -> EndpointOptions:
+    return replace(options, timeout=options.timeout and min(options.timeout, TIMEOUT_MAX))

@@ -292,3 +292,20 @@ def test_a_member_without_room_for_the_imports_reports_that(seed: int) -> None:
         assert await world["eu"][0].call(salaries) == 2
 
     scenario()
+
+
+@pytest.mark.slow
+def test_a_provider_cannot_hold_a_call_forever(seed: int) -> None:
+    service = microos.Service("rate")
+
+    @service.rpc(timeout=1e9)
+    async def wait() -> None:
+        await trio.sleep_forever()
+
+    @testing.clusters({"eu": (1,), "us": (1, service)}, seed=seed, backend="trio")
+    async def scenario(world: testing.Clusters) -> None:
+        await world.peer("eu", "us", services=["rate"])
+        with trio.fail_after(301), pytest.raises(microos.UncertainError):
+            await world["eu"][0].call(microos.remote("rate.wait", returns=None))
+
+    scenario()
