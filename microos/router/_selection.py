@@ -59,6 +59,11 @@ class InstanceSelector(msgspec.Struct, frozen=True):
         """Whether the last fallback is any instance, in any cluster."""
         return self is ANY if self.fallback is None else self.fallback.may_go_anywhere
 
+    @property
+    def stays_in_cluster(self) -> bool:
+        """Whether even the last fallback rules out imported instances."""
+        return self.cluster == "" if self.fallback is None else self.fallback.stays_in_cluster
+
     def includes(self, instance: Instance) -> bool:
         """Return whether the instance matches every criterion."""
         if self.node is not None and self.node not in (instance.name, instance.node):

@@ -1283,8 +1283,18 @@ class RoutedAttempt(msgspec.Struct, eq=False):
                 self._count_for_instance(evidence, error, now)
             if evidence == "works":
                 endpoint.broken.succeeded(place)
-            elif evidence in ("fails", "mismatch") and len(endpoint.service.places) > 1:
+            elif evidence in ("fails", "mismatch") and self._counts_for_place():
                 endpoint.broken.failed(place, now)
+
+    def _counts_for_place(self) -> bool:
+        """Return whether this attempt's failure is a reason to send other calls elsewhere."""
+        service = self._endpoint.service
+        if len(service.places) <= 1:
+            return False
+        # Another cluster's calls stay in ours. If they counted, that cluster could attract our own
+        # calls, with their arguments, by sending bad input.
+        is_confined = self._selector is not None and self._selector.stays_in_cluster
+        return not (is_confined and any(each.cluster for each in service.instances.values()))
 
     def _count_for_instance(
         self, evidence: Evidence, error: MicroosError | None, now: float

@@ -309,3 +309,24 @@ def test_a_provider_cannot_hold_a_call_forever(seed: int) -> None:
             await world["eu"][0].call(microos.remote("rate.wait", returns=None))
 
     scenario()
+
+
+def test_an_importer_cannot_attract_the_providers_calls_with_bad_input(seed: int) -> None:
+    service = microos.Service("rate")
+
+    @service.rpc
+    async def locate(is_valid: bool) -> str:
+        assert is_valid
+        return microos.current_node().cluster
+
+    @testing.clusters({"eu": (1, service), "us": (1, service)}, seed=seed)
+    async def scenario(world: testing.Clusters) -> None:
+        await world.peer("eu", "us", services=["rate"])
+        await world.peer("us", "eu", services=["rate"])
+        for _ in range(10):
+            with pytest.raises(microos.RemoteError):
+                await world["eu"][0].call(locate, False, cluster="us")
+
+        assert await world["us"][0].call(locate, True) == "us"
+
+    scenario()
