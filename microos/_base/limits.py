@@ -504,6 +504,9 @@ PEERING_CALLS_MAX = 256
 PEERING_REQUESTS_MAX = 1024
 """The requests that one node serves at a time for another cluster."""
 
+PEERING_BYTES_MAX = 128 * MIB
+"""Their combined size, including those that are still arriving."""
+
 
 # Authentication and authorization.
 ACCOUNTS_MAX = 10_000

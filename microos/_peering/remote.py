@@ -19,7 +19,13 @@ from microos._kernel.net.http_client import (
 from microos._kernel.runtime import Runtime
 from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, Catalog, CatalogRequest
 from microos._peering.state_machine import Peering
-from microos.errors import LimitError, RemoteProtocolError, UnavailableError, UncertainError
+from microos.errors import (
+    LimitError,
+    OverloadedError,
+    RemoteProtocolError,
+    UnavailableError,
+    UncertainError,
+)
 from microos.rpc.messages import FailureFrame
 
 CONNECT_TIMEOUT = 2.0
@@ -134,10 +140,10 @@ class RemoteCluster:
         if response.media_type == MEDIA_TYPE:
             with self.decoding():
                 failure = _decode_failure(response.body[: limits.RPC_FRAME_MAX])
-            message = failure.message[:MESSAGE_LENGTH]
-            raise UnavailableError(
-                f"cluster {name!r} refused the request: {message!r}", reason="connection_lost"
-            )
+            message = f"cluster {name!r} refused the request: {failure.message[:MESSAGE_LENGTH]!r}"
+            if failure.error == OverloadedError.__name__:  # This mustn't open a circuit.
+                raise OverloadedError(message, reason="shed")
+            raise UnavailableError(message, reason="connection_lost")
 
         problem = f"cluster {name!r}: {host} responded with status {status}"
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:

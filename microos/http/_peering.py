@@ -7,7 +7,8 @@ services shed their own load, so this route doesn't.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
@@ -19,19 +20,25 @@ from starlette.datastructures import Headers
 from starlette.types import Receive, Scope, Send
 
 from microos._base.codec import encode
-from microos._base.limits import KIB
+from microos._base.limits import KIB, PEERING_BYTES_MAX
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.web.guard import handle_of_node
 from microos._peering.exports import rejection
 from microos._peering.messages import BODY_MAX, MEDIA_TYPE
-from microos.errors import LimitError, MicroosError, UnavailableError, UncertainError
+from microos.errors import (
+    LimitError,
+    MicroosError,
+    OverloadedError,
+    UnavailableError,
+    UncertainError,
+)
 from microos.http._clients import hide_error
 from microos.rpc.failure import error_to_frame
 
-STRANGERS_BODY_MAX = 64 * KIB
-"""How much we read for a credential that this node doesn't know, or not yet."""
+SMALL_BODY_MAX = 64 * KIB
+"""How much of a request we always read, even if this node doesn't know its credential yet."""
 
 
 class PeeringApp:
@@ -45,11 +52,13 @@ class PeeringApp:
     def __init__(self, get_node: Callable[[], Any], get_open_node: Callable[[], Any]) -> None:
         self._get_node = get_node
         self._get_open_node = get_open_node
+        self._body_bytes: Counter[str] = Counter()
+        """The combined size of the requests that each account has in progress."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             response = await self._respond(scope, receive)
-        except LimitError as error:
+        except (LimitError, OverloadedError) as error:
             response = rejection(error)
         except UncertainError as error:  # The node has stopped in the middle of the request.
             response = (HTTPStatus.OK, encode(error_to_frame(1, error, None)))
@@ -68,24 +77,31 @@ class PeeringApp:
         node = await self._find_node()
         exports = features_of(node).peering.exports
         authorization = Headers(scope=scope).get("authorization", "")
-        size_max = BODY_MAX if exports.identify(authorization) else STRANGERS_BODY_MAX
-        body = await _read_body(receive, size_max)
-        if body is None:
-            return None
+        peer = exports.identify(authorization)
+        account = "" if peer is None else peer.name
 
-        responding = exports.respond(scope["path_params"]["action"], authorization, body)
-        with anyio.CancelScope() as waiting:
-            request = front_ends_of(node).portal.send(responding, _from_any_thread(waiting.cancel))
-            try:
-                # After the body, the only message is `http.disconnect`. That is how the other
-                # cluster cancels a call.
-                await receive()
-            finally:
-                if not waiting.cancel_called:
-                    request.cancel()
+        body = bytearray()
+        try:
+            while (message := await receive())["type"] == "http.request":
+                part = message.get("body", b"")
+                body += part
+                self._body_bytes[account] += len(part)
+                self._require_room(account, len(body))
+                if not message.get("more_body"):
+                    action = scope["path_params"]["action"]
+                    responding = exports.respond(action, authorization, bytes(body))
+                    return await _wait_for_node(node, responding, receive)
             return None
-        response: tuple[int, bytes] = request.result()
-        return response
+        finally:
+            self._body_bytes[account] -= len(body)
+
+    def _require_room(self, account: str, size: int) -> None:
+        if size <= SMALL_BODY_MAX:
+            return  # Polls must get through, or large calls would take the peering down.
+        if not account or size > BODY_MAX:
+            raise LimitError(f"the credential is wrong, or the request exceeds {BODY_MAX} bytes")
+        if self._body_bytes[account] > PEERING_BYTES_MAX:
+            raise OverloadedError("this credential has too many large requests in progress")
 
     async def _find_node(self) -> Node:
         if self._get_open_node() is None:
@@ -93,15 +109,21 @@ class PeeringApp:
         return handle_of_node(self._get_node())
 
 
-async def _read_body(receive: Receive, size_max: int) -> bytes | None:
-    body = bytearray()
-    while (message := await receive())["type"] == "http.request":
-        body += message.get("body", b"")
-        if len(body) > size_max:
-            raise LimitError(f"the credential is wrong, or the request exceeds {BODY_MAX} bytes")
-        if not message.get("more_body"):
-            return bytes(body)
-    return None
+async def _wait_for_node(
+    node: Node, responding: Coroutine[Any, Any, tuple[int, bytes]], receive: Receive
+) -> tuple[int, bytes] | None:
+    with anyio.CancelScope() as waiting:
+        request = front_ends_of(node).portal.send(responding, _from_any_thread(waiting.cancel))
+        try:
+            # After the body, the only message is `http.disconnect`. That is how the other cluster
+            # cancels a call.
+            await receive()
+        finally:
+            if not waiting.cancel_called:
+                request.cancel()
+        return None
+    response: tuple[int, bytes] = request.result()
+    return response
 
 
 def _from_any_thread(function: Callable[[], object]) -> Callable[[], None]:

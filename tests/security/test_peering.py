@@ -142,6 +142,9 @@ def response(body: bytes, status: int = 200, media_type: str = MEDIA_TYPE) -> by
     return f"{head}\r\nconnection: close\r\n\r\n".encode() + body
 
 
+OVERLOADED = FailureFrame(1, None, "OverloadedError", "", "")
+
+
 def bloated_error() -> bytes:
     subclass = ErrorSubclass(["Bloated"], {str(number): b"" for number in range(20_000)})
     return encode(FailureFrame(1, None, "RejectedError", "", "", subclass=subclass))
@@ -183,11 +186,12 @@ class HostileProvider:
         (b"", microos.UncertainError),
         (response(bloated_error()), microos.UncertainError),
         (response(bloated_error(), 400), microos.UncertainError),
+        (response(encode(OVERLOADED), 503), microos.OverloadedError),
         (response(b"", 404, "text/html"), microos.UnavailableError),
         (response(b"", 413, "text/html"), microos.LimitError),
         pytest.param(response(bytes(17 << 20)), microos.UncertainError, marks=pytest.mark.slow),
     ],
-    ids=["502", "503", "page", "garbage", "cut", "hang", "fields", "400", "404", "413", "huge"],
+    ids=["502", "503", "page", "garbage", "cut", "hang", "fields", "400", "full", "404", "413", "huge"],
 )
 def test_a_bad_response_fails_the_call_and_nothing_is_sent_twice(
     data: bytes, error: type[Exception], seed: int
