@@ -36,8 +36,9 @@ from microos._kernel.net.network import ByteStream, Network, PollableStream
 RESPONSE_BYTES_MAX = 64 * limits.KIB
 """How much of a response is read, including its headers and any interim responses."""
 
-BODIES_BYTES_MAX = 64 * limits.MIB
-"""The combined size of the bodies that one client is receiving."""
+LARGE_BODY = 256 * limits.KIB
+LARGE_BODIES_MAX = 4
+"""How many larger bodies one client receives at a time. The others wait, which bounds memory."""
 
 IDLE_TIMEOUT = 1.5
 """Seconds until an idle connection is closed.
@@ -141,7 +142,7 @@ class HttpClient:
 
     def __init__(self, runtime: HttpRuntime, *, ca: str = "") -> None:
         self._ca = ca
-        self._body_bytes = 0
+        self._large_bodies = trio.CapacityLimiter(LARGE_BODIES_MAX)
         self._runtime = runtime
         self._clock = runtime.clock
         self._tls_context: ssl.SSLContext | None = None
@@ -261,6 +262,7 @@ class HttpClient:
             HttpRequestError: If the response is invalid, or its body exceeds `size_max` bytes.
         """
         received = bytearray()
+        is_large = False
         try:
             target = connection.target._replace(path=path)
             request = _build_request("POST", target, headers, body, keep_alive=True)
@@ -268,11 +270,14 @@ class HttpClient:
             connection.bytes_left += size_max
             while data := await connection.receive_data():
                 received += data
-                self._body_bytes += len(data)
-                if len(received) > size_max or self._body_bytes > BODIES_BYTES_MAX:
+                if len(received) > size_max:
                     raise HttpRequestError(f"{target.authority} sent a response that is too large")
+                if len(received) > LARGE_BODY and not is_large:
+                    await self._large_bodies.acquire()
+                    is_large = True
         finally:
-            self._body_bytes -= len(received)
+            if is_large:
+                self._large_bodies.release()
             self._release(connection)
         media_type = dict(response.headers).get(b"content-type", b"").partition(b";")[0]
         return HttpResponse(response.status_code, media_type.decode("latin-1"), bytes(received))

@@ -386,3 +386,26 @@ def test_a_cluster_starts_and_works_while_the_other_is_down(seed: int) -> None:
         await eu.wait_until(lambda: not imported_health(world, "eu"), 10)
 
     run(scenario, seed, {"eu": (1, rate.service), "us": (1, rate.service)})
+
+
+@pytest.mark.slow
+def test_many_of_the_largest_results_cross_at_the_same_time(seed: int) -> None:
+    service = microos.Service("rate")
+    size = 16 * 1024 * 1024
+
+    @service.rpc(timeout=60.0)
+    async def download() -> bytes:
+        return bytes(size)
+
+    async def scenario(world: Clusters) -> None:
+        world.set_round_trip("eu", "us", 0.08)
+        await world.peer("eu", "us", services=["rate"])
+
+        async def call() -> None:
+            assert len(await world["eu"][0].call(download)) == size
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(6):
+                nursery.start_soon(call)
+
+    run(scenario, seed, {"eu": (1,), "us": (1, service)})
