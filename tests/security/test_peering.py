@@ -191,7 +191,20 @@ class HostileProvider:
         (response(b"", 413, "text/html"), microos.LimitError),
         pytest.param(response(bytes(17 << 20)), microos.UncertainError, marks=pytest.mark.slow),
     ],
-    ids=["502", "503", "page", "garbage", "cut", "hang", "fields", "400", "full", "404", "413", "huge"],
+    ids=[
+        "502",
+        "503",
+        "page",
+        "garbage",
+        "cut",
+        "hang",
+        "fields",
+        "400",
+        "full",
+        "404",
+        "413",
+        "huge",
+    ],
 )
 def test_a_bad_response_fails_the_call_and_nothing_is_sent_twice(
     data: bytes, error: type[Exception], seed: int
@@ -280,8 +293,9 @@ def test_a_mistake_in_adding_a_peering_is_named(changes: Any, message: str, seed
 def test_a_member_without_room_for_the_imports_reports_that(seed: int) -> None:
     others = [microos.Service(f"own{number}") for number in range(200)]
     names = [f"imported{number}" for number in range(60)]
+    layouts: Any = {"eu": (1, payroll, *others), "us": (1,)}
 
-    @testing.clusters({"eu": (1, payroll, *others), "us": (1,)}, seed=seed)
+    @testing.clusters(layouts, seed=seed)
     async def scenario(world: testing.Clusters) -> None:
         export = await world["us"].ask(0, "peering.export", name="eu", services=names)
         arguments = {"urls": world.urls("us"), "credential": export["credential"]}
