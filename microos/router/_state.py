@@ -228,9 +228,11 @@ class RoutedService:
         before = self.instances.get(instance.node)
         if before is None or before is instance:
             return False
+        is_back = before.health == "critical" and instance.health == "passing"
         if instance.is_registered:
-            is_back = before.health == "critical" and instance.health == "passing"
             return is_back or (before.url, before.version) != (instance.url, instance.version)
+        if instance.cluster and is_back:
+            return True  # Its circuits have opened because of the outage, which is over.
         return instance.reachable and not before.reachable
 
     def distance(self, place: str) -> float:

@@ -386,3 +386,23 @@ def test_a_cluster_starts_and_works_while_the_other_is_down(seed: int) -> None:
         await eu.wait_until(lambda: not imported_health(world, "eu"), 10)
 
     run(scenario, seed, {"eu": (1, rate.service), "us": (1, rate.service)})
+
+
+def test_calls_resume_as_soon_as_the_peering_is_back(seed: int) -> None:
+    rate = Rate()
+
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", services=["rate"])
+        us.crash(0)
+        for _ in range(100):  # This opens the circuit, for longer each time.
+            with pytest.raises((microos.UnavailableError, microos.UncertainError)):
+                await eu[0].call(rate.book, "too early")
+            await trio.sleep(0.2)
+
+        us.restart(0)
+        await eu.wait_until(lambda: imported_health(world, "eu") == {"passing"}, 10)
+        await trio.sleep(0.1)
+        assert await eu[0].call(rate.book, "back") == "us"
+
+    run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})
