@@ -72,6 +72,10 @@ class ServiceImporter:
 
     async def _poll(self) -> None:
         try:
+            if not self._catalog.has_imported(self._peering.name):
+                # The first poll takes several round trips. Without an instance, every call after a
+                # restart would fail in the meantime, as if the service's name were wrong.
+                self._announce(is_connected=False)
             catalog, round_trip = await self._remote.catalog()
             self._exported = catalog.services
             self._add_sample(round_trip)

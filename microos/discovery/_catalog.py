@@ -130,6 +130,10 @@ class ServiceCatalog:
         """Replace the services that this node announces."""
         self._publish(own, self._imported)
 
+    def has_imported(self, peering: str) -> bool:
+        """Return whether this node announces any service for a peering."""
+        return peering in self._imported
+
     def publish_imported(self, peering: str, records: tuple[ServiceRecord, ...]) -> None:
         """Replace the services that this node announces for a peering."""
         if records != self._imported.get(peering, ()):

@@ -167,7 +167,8 @@ class Clusters:
 
 
 def _lists(node: Node, service: str, cluster: str) -> bool:
-    return any(each.cluster == cluster for each in node.discovery.instances(service))
+    instances = node.discovery.instances(service)
+    return any(each.cluster == cluster and each.endpoints for each in instances)
 
 
 async def _ask(cluster: Cluster, operation: str, **arguments: Any) -> Any:

@@ -406,3 +406,19 @@ def test_calls_resume_as_soon_as_the_peering_is_back(seed: int) -> None:
         assert await eu[0].call(rate.book, "back") == "us"
 
     run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})
+
+
+def test_an_importer_can_call_as_soon_as_it_has_restarted(seed: int) -> None:
+    rate = Rate()
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+        world.set_round_trip("eu", "us", 0.25)
+        await world.peer("eu", "us", services=["rate"])
+        eu.crash(0)
+        eu.restart(0)
+        await eu.ready()
+
+        assert await eu[0].call(rate.book, "before the first poll") == "us"
+
+    run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})
