@@ -7,6 +7,8 @@ event, and no election is needed. A copy names its peering, and is never exporte
 
 from __future__ import annotations
 
+from math import inf
+
 from msgspec.structs import replace
 
 from microos._base.codec import Decoder, encode
@@ -16,7 +18,7 @@ from microos._kernel.kernel import Kernel
 from microos._peering.messages import EVENTS_WAIT, EventBatch, EventsRequest
 from microos._peering.remote import RemoteCluster
 from microos._peering.state_machine import Peering
-from microos.errors import ConflictError, MicroosError, RemoteProtocolError
+from microos.errors import ConflictError, LimitError, MicroosError, RemoteProtocolError
 from microos.event._log.state_machine import CopyEvents, CopyOffset
 from microos.event._parts import EventParts
 from microos.event._record import SPAN_HEADERS_AT, EventRecord, effective_id, is_redelivery
@@ -58,6 +60,8 @@ class EventCopier:
         self._complete_at = self._clock.now()
         """When we last had all events."""
         self._is_behind = True
+        self._lacks_space = False
+        """Whether the last attempt has failed because of a quota or a full disk."""
 
     @property
     def lag(self) -> float:
@@ -74,6 +78,7 @@ class EventCopier:
             try:
                 await self._copy_batch()
                 self.problem = ""
+                self._lacks_space = False
                 delay = 0.0 if self._is_behind else LINGER
             except ConflictError:
                 delay = RETRY_DELAY  # Another member is still copying, or our replica is behind.
@@ -88,6 +93,7 @@ class EventCopier:
             name = self._peering.name
             log_event(emit, "warning", "peering.copy_failing", peering=name, problem=str(error))
         self.problem = str(error)
+        self._lacks_space = isinstance(error, LimitError)
         self._is_behind = True
 
     async def _copy_batch(self) -> None:
@@ -102,7 +108,9 @@ class EventCopier:
 
         lost_at = self._clock.wall() if batch.has_gap else offset.lost_at
         last = CopyOffset(batch.offset.cluster_id, batch.offset.position, lost_at)
-        for part in in_batches(copies, lambda copy: (copy[1],)):
+        # A batch that is larger than its topic's quota would never fit, so go one event at a time.
+        bytes_max = 0 if self._lacks_space else inf
+        for part in in_batches(copies, lambda copy: (copy[1],), bytes_max):
             position, _ = part[-1]
             reached = last if part[-1] is copies[-1] else replace(last, position=position)
             records = tuple([record for _, record in part])

@@ -324,6 +324,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         if command.old != self.copy_offset(command.peering):
             raise ConflictError("these events have been copied already", reason="version")
         records = [(decode_record(data), data) for data in command.records]
+        if self._is_open_chunk_old(stamp):
+            self._close(stamp)  # Copies that have filled a quota would otherwise never expire.
         self._require_space([(record, len(data)) for record, data in records])
 
         positions = [self._append(record, data, stamp) for record, data in records]
@@ -392,9 +394,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             has_no_room_for_topic = (
                 len(chunk.topics) >= CHUNK_TOPICS and event.topic not in chunk.topics
             )
-            # Only closed chunks expire, so a quiet log would otherwise keep its events too long.
-            age_max = self.retention.seconds * SECOND // CHUNKS_PER_RETENTION
-            if is_full or has_no_room_for_topic or stamp.time - self._started_at >= age_max:
+            if is_full or has_no_room_for_topic or self._is_open_chunk_old(stamp):
                 self._close(stamp)
                 chunk = self.open
         if not len(chunk):
@@ -405,6 +405,11 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self._topics[event.topic] = self._topics.get(event.topic, 0) + len(stored.record)
         chunk.add(event.topic, stored)
         return position
+
+    def _is_open_chunk_old(self, stamp: CommandStamp) -> bool:
+        # Only closed chunks expire, so a quiet log would otherwise keep its events too long.
+        age_max = self.retention.seconds * SECOND // CHUNKS_PER_RETENTION
+        return len(self.open) > 0 and stamp.time - self._started_at >= age_max
 
     def _close(self, stamp: CommandStamp) -> None:
         """Close the open chunk. Cost: about 2 ms."""

@@ -422,3 +422,23 @@ def test_an_importer_can_call_as_soon_as_it_has_restarted(seed: int) -> None:
         assert await eu[0].call(rate.book, "before the first poll") == "us"
 
     run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})
+
+
+@pytest.mark.slow
+def test_a_backlog_that_exceeds_the_importers_quota_is_copied_bit_by_bit(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"][0].events, world["us"][0].events
+        await eu.retention(seconds=10, quotas={"order.placed": 10_000})
+        for _ in range(15):
+            await us.topic("order.placed", str).publish("x" * 1000)
+        await us.topic("order.paid", int).publish(1)
+        await world.peer("eu", "us", topics=["order.*"])
+        await trio.sleep(3)
+        assert "quota" in (await status_of(world, "eu"))["problem"]
+
+        with trio.fail_after(60):  # The first copies have to expire.
+            while not await eu.search("order.paid"):
+                await trio.sleep(1)
+        assert (await status_of(world, "eu"))["state"] == "connected"
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
