@@ -37,6 +37,11 @@ def check_peering(settings: Settings, peering: Peering, *, allow_http: bool) -> 
         raise ValueError(f"expected a short lowercase name such as 'us', got {peering.name!r}")
     if peering.name == settings.cluster:
         raise ValueError(f"{peering.name!r} is this cluster's own label; choose another name")
+    if not peering.credential:
+        raise ValueError(
+            "the credential is missing or its file is empty; `microos peering export` prints it "
+            "only the first time, so export under a new name if it is lost"
+        )
     if not re.fullmatch(r"[\w.@-]+:[\w-]+", peering.credential, re.ASCII):
         raise ValueError("the credential is malformed; use what `microos peering export` printed")
     check_exportable(settings, peering.services, peering.topics)

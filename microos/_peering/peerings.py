@@ -111,6 +111,10 @@ class Peerings:
 
         clock = self._kernel.runtime.clock
         deadline = clock.now() + timeout
+        # A repeated `export > FILE` prints no credential, and so empties the file that held it.
+        known = self.state_machine.peerings.get(peering.name)
+        if not peering.credential and known is not None and known.urls == peering.urls:
+            peering = msgspec.structs.replace(peering, credential=known.credential)
         check_peering(self._kernel.settings, peering, allow_http=allow_http)
         for url in peering.urls:
             with clock.timeout_at(deadline - timeout / 4) as scope:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 import pytest
@@ -442,3 +443,21 @@ def test_a_backlog_that_exceeds_the_importers_quota_is_copied_bit_by_bit(seed: i
         assert (await status_of(world, "eu"))["state"] == "connected"
 
     run(scenario, seed, {"eu": (1,), "us": (1,)})
+
+
+def test_a_peering_keeps_its_credential_but_only_for_its_urls(seed: int) -> None:
+    rate = Rate()
+
+    async def scenario(world: Clusters) -> None:
+        await world.peer("eu", "us", services=["rate"])
+        shared = {"services": ["rate"], "topics": ["order.*"]}
+        export = await world["us"].ask(0, "peering.export", name="eu", **shared)
+        assert export["credential"] is None
+
+        add = partial(world["eu"].ask, 0, "peering.add", name="us", allow_http=True, **shared)
+        await add(urls=world.urls("us"))
+        assert (await status_of(world, "eu"))["topics"] == ("order.*",)
+        with pytest.raises(microos.RejectedError, match="credential is missing"):
+            await add(urls=world.urls("eu"))
+
+    run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})

@@ -108,7 +108,7 @@ async def add(
         str,
         Meta(max_length=limits.ACCOUNT_STRING_LENGTH),
         CliSyntax("--credential-file", "FILE", read_text),
-    ],
+    ] = "",
     services: Services = (),
     topics: Topics = (),
     ca: Certificates = "",
@@ -121,7 +121,8 @@ async def add(
     the command again replaces the peering, and continues copying events where it had stopped.
 
     Args:
-        credential: What `microos peering export` printed in the other cluster.
+        credential: What `microos peering export` printed in the other cluster. An existing peering
+            keeps its credential without it, unless the URLs change.
         services: Import this service.
         topics: Copy the durable events of this topic or pattern.
         ca: Trust these certificates, instead of the system's.
