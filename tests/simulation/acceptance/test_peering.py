@@ -461,3 +461,37 @@ def test_a_peering_keeps_its_credential_but_only_for_its_urls(seed: int) -> None
             await add(urls=world.urls("eu"))
 
     run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})
+
+
+def test_a_provider_that_was_rebuilt_is_copied_from_its_start(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        await world.peer("eu", "us", topics=["order.placed"])
+        for number in range(50):  # This takes the offset beyond the new log's first positions.
+            await world["us"][0].events.topic("order.placed", int).publish(number)
+        await trio.sleep(2)
+
+        world["us"].crash(0)
+        world["us"].restart(0, disk=False)
+        await world["us"].ready()
+        await world["us"][0].events.topic("order.placed", int).publish(50)
+        await world.peer("eu", "us", topics=["order.placed"])
+        await trio.sleep(3)
+
+        copies = await world["eu"][0].events.search("order.placed", limit=100)
+        assert [each.value for each in copies] == list(range(51))
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
+
+
+def test_a_request_that_waits_for_events_gets_none_after_the_export_has_ended(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        us = world["us"]
+        await world.peer("eu", "us", topics=["order.placed"])
+        await trio.sleep(0.5)
+        await us[0].auth.accounts.delete("eu")
+        await us[0].events.topic("order.placed", int).publish(1)
+        await trio.sleep(3)
+
+        assert not await world["eu"][0].events.search("order.placed")
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
