@@ -206,6 +206,25 @@ def test_health_is_real_and_a_call_never_crosses_twice(seed: int) -> None:
     run(scenario, seed, {"eu": (1,), "us": (1,), "asia": (1, rate.service)})
 
 
+def test_a_relayed_call_does_not_fail_over_to_a_third_cluster(seed: int) -> None:
+    rate = Rate()
+    broken = microos.Service("rate")
+
+    @broken.rpc
+    async def book(id: str) -> str:
+        raise RuntimeError("the database is down")
+
+    async def scenario(world: Clusters) -> None:
+        await world.peer("us", "asia", services=["rate"])
+        await world.peer("eu", "us", services=["rate"])
+        for _ in range(20):
+            with pytest.raises(microos.RemoteError, match="database is down"):
+                await world["eu"][0].call(rate.book, "through us")
+        assert not rate.started
+
+    run(scenario, seed, {"eu": (1,), "us": (1, broken), "asia": (1, rate.service)})
+
+
 @pytest.mark.slow
 def test_overload_is_still_overload_on_the_other_side(seed: int) -> None:
     service = microos.Service("rate")
