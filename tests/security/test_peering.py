@@ -13,6 +13,7 @@ import trio
 import microos
 from microos import testing
 from microos._base.codec import encode
+from microos._base.security.access import TokenRecipient
 from microos._node.internals import features_of
 from microos._peering.messages import (
     MEDIA_TYPE,
@@ -108,6 +109,8 @@ def test_a_credential_reaches_only_what_is_exported(policy: Any, seed: int) -> N
         relay_token = f"peering:{nodes[0].id}:eu"
         assert access.authority.cached_identity(relay_token)
         assert (await access.identify(relay_token))[0] is None
+        from_another_node = TokenRecipient("another node", "rate.quote")
+        assert (await access.identify(relay_token, from_another_node))[0] is None
         with pytest.raises(microos.UnauthorizedError):
             await nodes[0].auth.verify(relay_token)
 
