@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -457,8 +457,9 @@ def test_a_backlog_that_exceeds_the_importers_quota_is_copied_bit_by_bit(seed: i
         assert "quota" in (await status_of(world, "eu"))["problem"]
 
         with trio.fail_after(60):  # The first copies have to expire.
-            while not await eu.search("order.paid"):
-                await trio.sleep(1)
+            async with aclosing(eu.topic("order.paid", int).subscribe(after=0)) as paid:
+                await anext(paid)
+        await trio.sleep(1)
         assert (await status_of(world, "eu"))["state"] == "connected"
 
     run(scenario, seed, {"eu": (1,), "us": (1,)})
