@@ -5,9 +5,10 @@ from __future__ import annotations
 import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 import pytest
@@ -203,6 +204,25 @@ def test_health_is_real_and_a_call_never_crosses_twice(seed: int) -> None:
         assert rate.started == ["direct"]
 
     run(scenario, seed, {"eu": (1,), "us": (1,), "asia": (1, rate.service)})
+
+
+def test_a_relayed_call_does_not_fail_over_to_a_third_cluster(seed: int) -> None:
+    rate = Rate()
+    broken = microos.Service("rate")
+
+    @broken.rpc
+    async def book(id: str) -> str:
+        raise RuntimeError("the database is down")
+
+    async def scenario(world: Clusters) -> None:
+        await world.peer("us", "asia", services=["rate"])
+        await world.peer("eu", "us", services=["rate"])
+        for _ in range(20):
+            with pytest.raises(microos.RemoteError, match="database is down"):
+                await world["eu"][0].call(rate.book, "through us")
+        assert not rate.started
+
+    run(scenario, seed, {"eu": (1,), "us": (1, broken), "asia": (1, rate.service)})
 
 
 @pytest.mark.slow
@@ -409,3 +429,112 @@ def test_many_of_the_largest_results_cross_at_the_same_time(seed: int) -> None:
                 nursery.start_soon(call)
 
     run(scenario, seed, {"eu": (1,), "us": (1, service)})
+
+
+def test_calls_resume_as_soon_as_the_peering_is_back(seed: int) -> None:
+    rate = Rate()
+
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", services=["rate"])
+        us.crash(0)
+        for _ in range(100):  # This opens the circuit, for longer each time.
+            with pytest.raises((microos.UnavailableError, microos.UncertainError)):
+                await eu[0].call(rate.book, "too early")
+            await trio.sleep(0.2)
+
+        us.restart(0)
+        await eu.wait_until(lambda: imported_health(world, "eu") == {"passing"}, 10)
+        await trio.sleep(0.1)
+        assert await eu[0].call(rate.book, "back") == "us"
+
+    run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})
+
+
+def test_an_importer_can_call_as_soon_as_it_has_restarted(seed: int) -> None:
+    rate = Rate()
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+        world.set_round_trip("eu", "us", 0.25)
+        await world.peer("eu", "us", services=["rate"])
+        eu.crash(0)
+        eu.restart(0)
+        await eu.ready()
+
+        assert await eu[0].call(rate.book, "before the first poll") == "us"
+
+    run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})
+
+
+@pytest.mark.slow
+def test_a_backlog_that_exceeds_the_importers_quota_is_copied_bit_by_bit(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"][0].events, world["us"][0].events
+        await eu.retention(seconds=10, quotas={"order.placed": 10_000})
+        for _ in range(15):
+            await us.topic("order.placed", str).publish("x" * 1000)
+        await us.topic("order.paid", int).publish(1)
+        await world.peer("eu", "us", topics=["order.*"])
+        await trio.sleep(3)
+        assert "quota" in (await status_of(world, "eu"))["problem"]
+
+        with trio.fail_after(60):  # The first copies have to expire.
+            async with aclosing(eu.topic("order.paid", int).subscribe(after=0)) as paid:
+                await anext(paid)
+        await trio.sleep(1)
+        assert (await status_of(world, "eu"))["state"] == "connected"
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
+
+
+def test_a_peering_keeps_its_credential_but_only_for_its_urls(seed: int) -> None:
+    rate = Rate()
+
+    async def scenario(world: Clusters) -> None:
+        await world.peer("eu", "us", services=["rate"])
+        shared = {"services": ["rate"], "topics": ["order.*"]}
+        export = await world["us"].ask(0, "peering.export", name="eu", **shared)
+        assert export["credential"] is None
+
+        add = partial(world["eu"].ask, 0, "peering.add", name="us", allow_http=True, **shared)
+        await add(urls=world.urls("us"))
+        assert (await status_of(world, "eu"))["topics"] == ("order.*",)
+        with pytest.raises(microos.RejectedError, match="credential is missing"):
+            await add(urls=world.urls("eu"))
+
+    run(scenario, seed, {"eu": (1,), "us": (1, rate.service)})
+
+
+def test_a_provider_that_was_rebuilt_is_copied_from_its_start(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        await world.peer("eu", "us", topics=["order.placed"])
+        for number in range(50):  # This takes the offset beyond the new log's first positions.
+            await world["us"][0].events.topic("order.placed", int).publish(number)
+        await trio.sleep(2)
+
+        world["us"].crash(0)
+        world["us"].restart(0, disk=False)
+        await world["us"].ready()
+        await world["us"][0].events.topic("order.placed", int).publish(50)
+        await world.peer("eu", "us", topics=["order.placed"])
+        await trio.sleep(3)
+
+        copies = await world["eu"][0].events.search("order.placed", limit=100)
+        assert [each.value for each in copies] == list(range(51))
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
+
+
+def test_a_request_that_waits_for_events_gets_none_after_the_export_has_ended(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        us = world["us"]
+        await world.peer("eu", "us", topics=["order.placed"])
+        await trio.sleep(0.5)
+        await us[0].auth.accounts.delete("eu")
+        await us[0].events.topic("order.placed", int).publish(1)
+        await trio.sleep(3)
+
+        assert not await world["eu"][0].events.search("order.placed")
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
