@@ -571,6 +571,7 @@ SERVICES = [
         "versions": {"1.0": 0.75, "1.1": 0.25},
         "instances": 4,
         "instances_up": 4,
+        "clusters": [],
         **STATISTICS,
         "rate_history": HISTORY,
         "error_rate_history": HISTORY,

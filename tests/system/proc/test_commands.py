@@ -288,6 +288,7 @@ lock nightly -- true
 leader nightly -- true
 locks
 ring show
+peering list
 account create ann --scope orders:read
 account list
 account update ann --scope orders:write
@@ -330,6 +331,7 @@ WITH_OWN_TESTS = {
     # These need failed events.
     *(f"event {name}" for name in ("failing", "dead-letters", "skip", "discard")),
     *("task show", "task cancel", "task retry", "task delete"),  # These need a task.
+    *("peering export", "peering add", "peering remove"),  # These need a second cluster.
     "kv move",  # Needs an external engine.
     "event delete-group",  # Needs a group without consumers.
     *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
