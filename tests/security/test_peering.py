@@ -69,7 +69,7 @@ def test_a_credential_reaches_only_what_is_exported(policy: Any, seed: int) -> N
     @testing.cluster(1, rate, payroll, accounts={}, policy=policy, seed=seed, backend="trio")
     async def scenario(nodes: testing.Cluster) -> None:
         admin = nodes.token("microos-admin")
-        exported = {"services": ["rate"], "topics": ["order.*"]}
+        exported: Any = {"services": ["rate"], "topics": ["order.*"]}
         export = await nodes.ask(0, "peering.export", token=admin, name="eu", **exported)
         authorization = "Basic " + b64encode(export["credential"].encode()).decode()
 
@@ -172,7 +172,7 @@ class HostileProvider:
 
     async def connect(self, nodes: testing.Cluster) -> SimulatedHttpServer:
         server = await SimulatedHttpServer(nodes, "10.9.0.1", self.respond).start()
-        imported = {"services": ["rate"], "topics": ["order.*"], "credential": "eu:secret"}
+        imported: Any = {"services": ["rate"], "topics": ["order.*"], "credential": "eu:secret"}
         await nodes.ask(0, "peering.add", name="us", urls=[server.url], allow_http=True, **imported)
         await nodes.wait_until(lambda: bool(nodes[0].discovery.instances("rate")), 5)
         return server
@@ -280,7 +280,7 @@ def test_a_provider_can_add_only_valid_events_on_the_named_topics(changes: Any, 
 def test_a_mistake_in_adding_a_peering_is_named(changes: Any, message: str, seed: int) -> None:
     @testing.clusters({"eu": (1,), "us": (1, rate)}, seed=seed)
     async def scenario(world: testing.Clusters) -> None:
-        shared = {"services": ["rate"], "topics": ["order.*"]}
+        shared: Any = {"services": ["rate"], "topics": ["order.*"]}
         export = await world["us"].ask(0, "peering.export", name="eu", **shared)
         valid = {"name": "us", "urls": world.urls("us"), "allow_http": True, **shared}
 

@@ -493,7 +493,7 @@ def test_a_peering_keeps_its_credential_but_only_for_its_urls(seed: int) -> None
 
     async def scenario(world: Clusters) -> None:
         await world.peer("eu", "us", services=["rate"])
-        shared = {"services": ["rate"], "topics": ["order.*"]}
+        shared: Any = {"services": ["rate"], "topics": ["order.*"]}
         export = await world["us"].ask(0, "peering.export", name="eu", **shared)
         assert export["credential"] is None
 

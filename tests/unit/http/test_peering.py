@@ -11,7 +11,7 @@ import anyio
 import msgspec
 import pytest
 
-import microos
+import microos.testing
 from microos._base.codec import encode
 from microos._peering.messages import PATH, CallRequest, CallResult
 from microos.http import create_app
