@@ -16,6 +16,7 @@ from microos._kernel.consensus.member.group import MemberGroup
 from microos._kernel.membership.ring_ownership import OwnershipStateMachine
 from microos._kernel.storage.recovery import PREFIX, SUFFIX, recover
 from microos._node.node import Node
+from microos._peering.state_machine import PeeringStateMachine
 from microos.auth._state_machine import AuthStateMachine
 from microos.config._messages import DocumentChanged
 from microos.config._state_machine import NUMBER as CONFIG
@@ -95,6 +96,7 @@ class NodesChecker(LogChecker):
             DataLossStateMachine(),
             InventoryStateMachine(),
             RegistryStateMachine(),
+            PeeringStateMachine(),
             tasks,
             TaskAuditStateMachine(),
         )
