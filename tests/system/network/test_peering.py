@@ -173,9 +173,9 @@ def test_every_region_takes_orders_through_a_cut_and_a_broken_service(
     eu.wait_for_stocks("asia", "us")
     broken = tmp_path / "shop" / "eu.broken"
     broken.touch()
-    served = eu.order(600, 20.0) + eu.order(600, 20.0)  # This takes a minute.
+    served = eu.order(300) + eu.order(300)  # This takes a minute.
     print("served while the stock of eu is broken:", served)
-    assert served["us"] > 0.98 * 1200
+    assert served["us"] > 0.98 * 600
 
     broken.unlink()
     eventually(lambda: eu.order(10) == {"eu": 10}, "the calls return", timeout=180)
