@@ -44,7 +44,9 @@ class NamedCluster(Cluster):
     def _create_simulation(self, seed: int, fault_profile: FaultProfile) -> None:
         if self._earlier:
             first = self._earlier[0]
-            self._sim, self._rules, self._hub = first._sim, first._rules, first._hub
+            self._sim = first._sim
+            self._rules = first._rules
+            self._hub = first._hub
         else:
             super()._create_simulation(seed, fault_profile)
 
