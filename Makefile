@@ -119,7 +119,8 @@ test-real: $(READY) $(VENV)/group-test-all
 
 # Tests in real time spend much of it waiting, so the simulations run meanwhile, at the lowest
 # priority. The Java servers run separately, because starting them would starve the other tests of
-# CPU. The demo and the incident tests run one at a time, because each of them needs both cores.
+# CPU. The demo and the incident tests run last and one at a time, because each of them needs both
+# cores. Even at the lowest priority, a simulation slows them down.
 test-all: export REQUIRE_SERVERS := 1
 test-all: PYTEST += $(if $(PART),--part $(PART))
 test-all: $(READY) $(VENV)/group-test-all
@@ -131,9 +132,10 @@ test-all: $(READY) $(VENV)/group-test-all
 	tests/support/servers/fetch || status=1; \
 	$(PYTEST) -m "($(REST)) and not ($(VIRTUAL)) and not java and not alone" || status=1; \
 	$(PYTEST) -m java || status=1; \
-	$(PYTEST) -m alone -n 0 || status=1; \
 	wait $$simulations || status=1; \
-	cat build/simulations.log; exit $$status
+	cat build/simulations.log; \
+	$(PYTEST) -m alone -n 0 || status=1; \
+	exit $$status
 	@test -e build/servers/usr/bin/telegraf || echo "Skipped, because Telegraf could not be built:" \
 		$$($(BIN)/python -m pytest --collect-only -q -m srv -k telegraf tests/unit/metrics | grep ::)
 
