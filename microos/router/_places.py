@@ -83,6 +83,11 @@ class BrokenPlaces:
             streak.trial_at = now + TRIAL_BACKOFF.jittered_delay(streak.trials, self._random)
             streak.trials += 1
 
+    def has_lost_calls(self, place: str) -> bool:
+        """Return whether a place has been broken at some time since its last success."""
+        streak = self.streaks.get(place)
+        return streak is not None and streak.trials > 0
+
     def succeeded(self, place: str) -> None:
         streak = self.streaks.get(place)
         if streak is not None:

@@ -730,6 +730,16 @@ class RoutedEndpoint:
             self.broken.chosen(best.place, now)
         return chosen
 
+    def place_succeeded(self, place: str) -> None:
+        """Record a success, which restores the place if it was broken."""
+        if self.broken.has_lost_calls(place):
+            # The other places will get no more calls, so their record stays as it is now. If bad
+            # input arrived later, an instance here would look worse than that, and be ejected.
+            for each in self.service.places.get(place, ()):
+                if not self.outliers.is_ejected(each.node_id):
+                    self.outliers.forget(each.node_id)
+        self.broken.succeeded(place)
+
     def _obstacle(
         self,
         now: float,
@@ -1284,7 +1294,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             if self._has_peers():
                 self._count_for_instance(evidence, error, now)
             if evidence == "works":
-                endpoint.broken.succeeded(place)
+                endpoint.place_succeeded(place)
             elif evidence in ("fails", "mismatch") and self._counts_for_place():
                 endpoint.broken.failed(place, now)
 

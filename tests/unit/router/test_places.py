@@ -90,6 +90,22 @@ def test_input_that_often_fails_everywhere_stays_at_home(seed: int) -> None:
     assert shop.run(1200)["1"] > 1100
 
 
+def test_home_is_not_judged_by_the_calls_that_left_during_an_earlier_outage(seed: int) -> None:
+    shop = Peered(seed, "1")
+    shop.bad_share = 1.0
+    shop.run(5)
+    shop.bad_share = 0.0
+    assert shop.run(100)["us"] > 5
+    assert shop.run(10) == {"1": 10}
+
+    served: Counter[str] = Counter()
+    for bad_share in [1.0, 1.0, 1.0, 0.0] * 100:
+        shop.bad_share = bad_share
+        served += shop.run(1)
+
+    assert served == {"1": 400}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_keyed", [False, True])
 @pytest.mark.parametrize("count", [1, 3])
