@@ -71,6 +71,7 @@ def test_the_site_needs_only_its_workers(site: Site) -> None:
         assert statuses.count(429) >= 2
         site.stop(server)
 
+        site.run(command("echo"))
         server = site.start(command("gunicorn"))
         site.wait_ready()
         assert client.get("/").status_code == 200  # The session has survived the restart.
