@@ -108,22 +108,27 @@ class EventCopier:
 
         lost_at = self._clock.wall() if batch.has_gap else offset.lost_at
         last = CopyOffset(batch.offset.cluster_id, batch.offset.position, lost_at)
-        # A batch that is larger than its topic's quota would never fit, so go one event at a time.
+        # A batch that is larger than its topic's quota would never fit. After such a failure, a
+        # limit of zero bytes gives each event a command of its own.
         bytes_max = 0 if self._lacks_space else inf
         for part in in_batches(copies, lambda copy: (copy[1],), bytes_max):
             position, _ = part[-1]
             reached = last if part[-1] is copies[-1] else replace(last, position=position)
             records = tuple([record for _, record in part])
-            await self._writer.append_copies(CopyEvents(name, offset, reached, records))
+            await self._commit(CopyEvents(name, offset, reached, records))
             offset = reached
         if offset != last:  # Only other topics have had events.
-            await self._writer.append_copies(CopyEvents(name, offset, last, ()))
+            await self._commit(CopyEvents(name, offset, last, ()))
 
-        if batch.has_gap:
-            log_event(self._kernel.telemetry.emit, "error", "peering.events_lost", peering=name)
         self._is_behind = last.position < batch.end
         if not self._is_behind:
             self._complete_at = self._clock.now()
+
+    async def _commit(self, copy: CopyEvents) -> None:
+        await self._writer.append_copies(copy)
+        if copy.new.lost_at != copy.old.lost_at:
+            emit = self._kernel.telemetry.emit
+            log_event(emit, "error", "peering.events_lost", peering=copy.peering)
 
     def _copy_of(self, record: EventRecord, position: int) -> bytes:
         """Return the encoded copy of an event, or raise `RemoteProtocolError` if it isn't valid."""

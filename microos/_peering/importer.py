@@ -68,6 +68,7 @@ class ServiceImporter:
         self._samples: deque[float] = deque(maxlen=LATENCY_SAMPLES)
         self._polled_at = -inf
         self._exported: dict[str, ExportedService] = {}
+        """The last catalog that we were able to announce."""
         self._calls = 0
         """The number of calls in flight."""
 
@@ -81,18 +82,17 @@ class ServiceImporter:
             if not self._catalog.has_imported(self._peering.name):
                 # The first poll takes several round trips. Without an instance, every call after a
                 # restart would fail in the meantime, as if the service's name were wrong.
-                self._announce(is_connected=False)
+                self._announce({}, is_connected=False)
             catalog, round_trip = await self._remote.catalog()
-            self._exported = catalog.services
             self._add_sample(round_trip)
-            self._announce(is_connected=True)
+            self._announce(catalog.services, is_connected=True)
             self._polled_at = self._clock.now()
             self._set_state(is_connected=True, problem=self._remote.missing_exports(catalog))
         except MicroosError as error:
             if self._clock.now() < self._polled_at + HEALTH_TTL:
                 return  # One node behind the load balancer may just be restarting.
             try:
-                self._announce(is_connected=False)
+                self._announce(self._exported, is_connected=False)
             except LimitError:  # The services don't fit into our record.
                 self._catalog.publish_imported(self._peering.name, ())
             self._set_state(is_connected=False, problem=str(error))
@@ -103,11 +103,11 @@ class ServiceImporter:
         if abs(latency - self.latency) > LATENCY_CHANGE * self.latency + LATENCY_CHANGE_MIN:
             self.latency = latency
 
-    def _announce(self, *, is_connected: bool) -> None:
+    def _announce(self, exported: dict[str, ExportedService], *, is_connected: bool) -> None:
         records = []
         # Go by our own list, so that the other cluster can't add a service.
         for name in self._peering.services:
-            service = self._exported.get(name, _UNKNOWN)
+            service = exported.get(name, _UNKNOWN)
             health = service.health if is_connected else "critical"
             endpoints = {key: _bounded(each) for key, each in service.endpoints.items()}
             record = ServiceRecord(
@@ -118,6 +118,7 @@ class ServiceImporter:
             )
             records.append(record)
         self._catalog.publish_imported(self._peering.name, tuple(records))
+        self._exported = exported
 
     def _set_state(self, *, is_connected: bool, problem: str) -> None:
         emit = self._kernel.telemetry.emit

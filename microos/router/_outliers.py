@@ -101,6 +101,8 @@ class Probation:
         self.comparison = Comparison()
         self.keys: dict[str | None, _FailingKey] = {}
         """The keys whose last call failed, by hash."""
+        self.has_diverted_peers = False
+        """Whether the peers' successes include calls that home couldn't take."""
 
         self.ejected_at: float | None = None
         self.trial_at = 0.0
@@ -196,13 +198,26 @@ class Outliers:
         if self.is_ejected(node_id):
             self._postpone_trial(self.probations[node_id], now)
 
-    def succeeded(self, node_id: str, key: str | None, sent_at: float, now: float) -> None:
-        """Record a result, or a rejection by the application."""
+    def succeeded(
+        self,
+        node_id: str,
+        key: str | None,
+        sent_at: float,
+        now: float,
+        *,
+        is_diverted: bool = False,
+    ) -> None:
+        """Record a result, or a rejection by the application.
+
+        Args:
+            is_diverted: Whether the call only went there because home couldn't take it.
+        """
         key_hash = _hash(key)
         for other in self._others(node_id):
             # An earlier call may have got through just before a common dependency failed.
             if sent_at >= other.since:
                 other.count_peer_success(key_hash)
+                other.has_diverted_peers |= is_diverted
 
         probation = self.probations.get(node_id)
         if probation is None:
@@ -212,7 +227,10 @@ class Outliers:
         own = probation.comparison.own
         if probation.ejected_at is None:
             own.successes += 1
-            if probation.comparison.is_cleared():
+            # Once the calls are back home, the peers in other places get no more of them. Their
+            # tally would stay spotless, so any later bad input would get this instance ejected.
+            is_outdated = probation.has_diverted_peers and not is_diverted
+            if is_outdated or probation.comparison.is_cleared():
                 self.forget(node_id)
         elif sent_at >= probation.ejected_at:
             probation.passed_trials += 1

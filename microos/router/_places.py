@@ -83,11 +83,6 @@ class BrokenPlaces:
             streak.trial_at = now + TRIAL_BACKOFF.jittered_delay(streak.trials, self._random)
             streak.trials += 1
 
-    def has_lost_calls(self, place: str) -> bool:
-        """Return whether a place has been broken at some time since its last success."""
-        streak = self.streaks.get(place)
-        return streak is not None and streak.trials > 0
-
     def succeeded(self, place: str) -> None:
         streak = self.streaks.get(place)
         if streak is not None:
@@ -96,8 +91,8 @@ class BrokenPlaces:
                     other.trial_at = 0.0
             streak.length = streak.trials = 0
             streak.rate -= SMOOTHING * streak.rate
-            # If many calls fail here too, so do many trial calls, and the calls would be slow to
-            # return. The input then explains the other places' streaks, unless they go on.
+            # If many calls fail here too, the input is probably bad. Most trial calls to the other
+            # places would then fail, and keep them broken. So judge their streaks by our rate.
             for other in self.streaks.values():
                 other.chance = max(other.chance, min(streak.rate, BORROWED_CHANCE_MAX))
             if streak.rate < SMOOTHING / 10:

@@ -167,6 +167,8 @@ class RoutedService:
         """The instances in our zone, or None if that doesn't affect routing."""
         self.places: dict[str, list[Candidate]] = {}
         """The instances in each place (`_places.py`)."""
+        self.has_imports = False
+        """Whether some of the instances are in another cluster."""
         self.round_trip: Callable[[NodeId], float | None] = lambda _: None
         """Returns the round-trip time to a node, if gossip has measured it."""
         self.splits: tuple[TrafficSplit, ...] = ()
@@ -195,6 +197,7 @@ class RoutedService:
         self.failing = failing
         self.zone = zone
         own = [each for each in instances if not each.cluster]
+        self.has_imports = len(own) < len(instances)
         if zone:
             self.near = _locality_preference(own, failing, zone, callers_in_zone)
         else:
@@ -228,10 +231,11 @@ class RoutedService:
         before = self.instances.get(instance.node)
         if before is None or before is instance:
             return False
-        is_back = before.health == "critical" and instance.health == "passing"
+        was_critical = before.health == "critical"
         if instance.is_registered:
+            is_back = was_critical and instance.health == "passing"
             return is_back or (before.url, before.version) != (instance.url, instance.version)
-        if instance.cluster and is_back:
+        if instance.cluster and was_critical and instance.health != "critical":
             return True  # Its circuits have opened because of the outage, which is over.
         return instance.reachable and not before.reachable
 
@@ -343,6 +347,7 @@ class RoutedEndpoint:
         """The mean handler time and round-trip time, across all instances."""
         self.outliers = Outliers(random, report)
         self.broken = BrokenPlaces(random)
+        self._broken_if_confined = BrokenPlaces(random)
         self.overloaded: dict[str, InstanceQueue] = {}
         """The backlogs that have recently overflowed, keyed by node ID. Usually empty."""
 
@@ -467,6 +472,7 @@ class RoutedEndpoint:
         self.candidates = self._find_candidates()
         self._read_options()
         self.broken.keep_only(self.service.places)
+        self._broken_if_confined.keep_only(self.service.places)
         for node in removed:
             self.outliers.forget(node)
             self.overloaded.pop(node, None)
@@ -658,8 +664,8 @@ class RoutedEndpoint:
         if (self.outliers.probations or self.outliers.reported) and self.circuits is not None:
             avoided = self.outliers.draw_avoided(_affinity(key, selector), now)
         broken: Collection[str] = ()
-        if self.broken.streaks and self.circuits is not None:
-            broken = self.broken.draw_avoided(now)
+        if len(service.places) > 1 and self.circuits is not None:
+            broken = self.broken_for(selector).draw_avoided(now)
         is_degraded = service.unhealthy or self._unhealthy_circuits or avoided
         usable: Sequence[Candidate]
         if self.candidates and not (is_restricted or is_degraded):
@@ -726,19 +732,17 @@ class RoutedEndpoint:
             chosen = service.by_cluster(usable)[""]
         # A call that has no choice isn't a trial, or bad ones could keep all others from returning.
         has_choice = len(chosen) < len(usable) or selector is None or selector.may_go_anywhere
-        if self.broken.streaks and has_choice:
-            self.broken.chosen(best.place, now)
+        if has_choice:
+            self.broken_for(selector).chosen(best.place, now)
         return chosen
 
-    def place_succeeded(self, place: str) -> None:
-        """Record a success, which restores the place if it was broken."""
-        if self.broken.has_lost_calls(place):
-            # The other places will get no more calls, so their record stays as it is now. If bad
-            # input arrived later, an instance here would look worse than that, and be ejected.
-            for each in self.service.places.get(place, ()):
-                if not self.outliers.is_ejected(each.node_id):
-                    self.outliers.forget(each.node_id)
-        self.broken.succeeded(place)
+    def broken_for(self, selector: InstanceSelector | None) -> BrokenPlaces:
+        """Return the failure streaks that steer a call, and to which its outcome is added."""
+        # Another cluster's calls stay in ours. If their failures steered our own calls too, that
+        # cluster could attract those, with their arguments, by sending bad input.
+        if selector is not None and self.service.has_imports and selector.stays_in_cluster:
+            return self._broken_if_confined
+        return self.broken
 
     def _obstacle(
         self,
@@ -1283,7 +1287,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         endpoint = self._endpoint
         place = self._candidate.place
         is_compared = endpoint.outliers.probations or endpoint.service.splits
-        if error is None and not is_compared and place not in endpoint.broken.streaks:
+        broken = endpoint.broken if self._selector is None else endpoint.broken_for(self._selector)
+        if error is None and not is_compared and place not in broken.streaks:
             return  # The common case, in which nothing is being compared.
         evidence = _evidence_of(error, endpoint.name)
         if evidence is None:
@@ -1294,19 +1299,9 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             if self._has_peers():
                 self._count_for_instance(evidence, error, now)
             if evidence == "works":
-                endpoint.place_succeeded(place)
-            elif evidence in ("fails", "mismatch") and self._counts_for_place():
-                endpoint.broken.failed(place, now)
-
-    def _counts_for_place(self) -> bool:
-        """Return whether this attempt's failure is a reason to send other calls elsewhere."""
-        service = self._endpoint.service
-        if len(service.places) <= 1:
-            return False
-        # Another cluster's calls stay in ours. If they counted, that cluster could attract our own
-        # calls, with their arguments, by sending bad input.
-        is_confined = self._selector is not None and self._selector.stays_in_cluster
-        return not (is_confined and any(each.cluster for each in service.instances.values()))
+                broken.succeeded(place)
+            elif evidence in ("fails", "mismatch") and len(endpoint.service.places) > 1:
+                broken.failed(place, now)
 
     def _count_for_instance(
         self, evidence: Evidence, error: MicroosError | None, now: float
@@ -1316,7 +1311,9 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         node_id = self.node_id
         affinity = _affinity(self._key, self._selector)
         if evidence == "works":
-            outliers.succeeded(node_id, affinity, self.since, now)
+            is_placed_by_key = self._key is not None and not self.instance.cluster
+            is_diverted = self._candidate.place != HOME and not is_placed_by_key
+            outliers.succeeded(node_id, affinity, self.since, now, is_diverted=is_diverted)
         elif evidence in ("unavailable", "lost"):
             outliers.unavailable(node_id)
         else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import AsyncIterator
+from itertools import product
 from typing import Any
 
 import msgspec
@@ -29,6 +30,7 @@ from microos.event._log.state_machine import CopyOffset
 from microos.event._record import FAILED_GROUP, EventRecord
 from microos.rpc.messages import ErrorSubclass, FailureFrame
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer
+from tests.support.tuning import set_limits
 
 pytestmark = pytest.mark.sim
 
@@ -328,6 +330,40 @@ def test_a_provider_cannot_hold_a_call_forever(seed: int) -> None:
         await world.peer("eu", "us", services=["rate"])
         with trio.fail_after(301), pytest.raises(microos.UncertainError):
             await world["eu"][0].call(microos.remote("rate.wait", returns=None))
+
+    scenario()
+
+
+@pytest.mark.slow
+def test_a_peering_recovers_from_a_catalog_that_did_not_fit(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, large = microos.Service("own"), microos.Service("large")
+    for service, number in product((own, large), range(200)):
+
+        async def endpoint() -> None:
+            pass
+
+        endpoint.__name__ = f"endpoint_{number:050}"
+        service.rpc(endpoint)
+    set_limits(monkeypatch, RECORD_MAX=68_000)  # Each of the two services takes 62,000 bytes.
+
+    @testing.clusters({"eu": (1, own), "us": (1, large, payroll)}, seed=seed)
+    async def scenario(world: testing.Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        export = await us.ask(0, "peering.export", name="eu", services=["large", "payroll"])
+        arguments = {"urls": world.urls("us"), "credential": export["credential"]}
+        await eu.ask(
+            0, "peering.add", name="us", services=["large", "payroll"], allow_http=True, **arguments
+        )
+        await eu.sleep(2)
+        (status,) = await eu.ask(0, "peering.list")
+        assert "announce fewer services" in status["problem"]
+
+        await us.ask(0, "peering.export", name="eu", services=["payroll"])
+        await eu.sleep(5)
+
+        assert await eu[0].call(salaries) == 2
 
     scenario()
 

@@ -90,12 +90,19 @@ def test_input_that_often_fails_everywhere_stays_at_home(seed: int) -> None:
     assert shop.run(1200)["1"] > 1100
 
 
-def test_home_is_not_judged_by_the_calls_that_left_during_an_earlier_outage(seed: int) -> None:
+@pytest.mark.parametrize("outage", ["errors", "critical"])
+def test_home_is_not_judged_by_the_calls_that_left_during_an_earlier_outage(
+    seed: int, outage: str
+) -> None:
     shop = Peered(seed, "1")
     shop.bad_share = 1.0
-    shop.run(5)
+    shop.run(5 if outage == "errors" else 1)
     shop.bad_share = 0.0
+    if outage == "critical":
+        *others, home = shop.instances
+        shop.service.sync([*others, replace(home, health="critical")], callers=1)
     assert shop.run(100)["us"] > 5
+    shop.service.sync(shop.instances, callers=1)
     assert shop.run(10) == {"1": 10}
 
     served: Counter[str] = Counter()
@@ -104,6 +111,19 @@ def test_home_is_not_judged_by_the_calls_that_left_during_an_earlier_outage(seed
         served += shop.run(1)
 
     assert served == {"1": 400}
+
+
+def test_calls_that_must_stay_in_our_cluster_still_leave_a_broken_region(seed: int) -> None:
+    shop = Peered(seed, "home", "away")
+    *others, home, away = shop.instances
+    own = [replace(home, zone="eu/a"), replace(away, zone="uk/a")]
+    shop.service.sync([*others, *own], callers=1, zone="eu/a")
+    shop.errors["home"] = RemoteError
+
+    counts = shop.run(400, OWN_CLUSTER)
+
+    assert counts.keys() == {"home", "away"}
+    assert counts["home"] < 20
 
 
 @pytest.mark.slow
