@@ -32,8 +32,11 @@ async def main() -> None:
         await wait_for_health(b, "passing")
         database["reachable"] = False
         await wait_for_health(b, "critical")
-        for check in (await b.monitor.checks(service="stock")).checks:
+        found = await b.monitor.checks(service="stock", timeout=10)
+        for check in found.checks:
             print(check.name, "on", check.node, "is", check.state, "-", check.note)
+        for name in found.missing:
+            print(name, "didn't respond in time")
         database["reachable"] = True
         await wait_for_health(b, "passing")
 
