@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from itertools import count
-from typing import Any
 
 import trio
 
@@ -17,6 +16,7 @@ from microos._endpoints.remote import remote
 from microos._node.node import Node
 from microos.errors import MicroosError, RejectedError
 from microos.service._service import Service
+from microos.task._attempt import LocalAttempt
 from microos.task._commands import RecordStep
 from microos.task._current import current_task, running_attempt
 from microos.testing._sim.simulation import SECOND, exponential
@@ -43,13 +43,15 @@ class SagaUsers:
     def declare(self, service: Service) -> None:
         @service.task(attempts=3, max_crashes=2)
         async def saga(name: str) -> None:
-            attempt: Any = running_attempt.get()
+            # A task's exceptions are part of the workload, so only mypy notices a wrong attribute.
+            attempt = running_attempt.get()
+            assert isinstance(attempt, LocalAttempt)
             fence = attempt._assignment.fence
             with self._checker.running(name, fence):
                 if stale := self._checker.previous_fences.get(name):
                     # Faults alone rarely delay a request until another attempt is running.
                     late = RecordStep(name, SAGA, stale, "late", 0.0, encode(signature(stale)))
-                    await attempt._store.submit([late], 5.0)
+                    await attempt._host.store().submit([late], 5.0)
                 await self._take_steps(name, fence)
 
         @service.task(max_crashes=NEVER, max_interruptions=NEVER)
