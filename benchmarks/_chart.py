@@ -42,7 +42,6 @@ TABLE_ROWS = {
     ),
     "With three members, as on three machines": (
         ("Call a service", "rpc.1.asyncio", False),
-        ("Read from the in-process cache", "kv.near.1.asyncio", True),
         ("Write durably, 64 concurrently", "durable.put.64", False),
         ("Run async tasks, 64 concurrently", "task.noop", False),
         ("Run `def` tasks, one process per core", "task.def", False),
@@ -207,10 +206,8 @@ def update_table(page: str, claims: dict[str, list[Bar]]) -> str:
     idle_mib = _largest(IDLE_MEMORY, "import_and_idle.txt") * 1e6 / 2**20
     worker_mib = _largest(WORKER_MEMORY, "soak.txt")
     agent_mib = _largest(AGENT_MEMORY, "soak.txt")
-    table += "| **Memory** | | |\n"
-    table += f"| An idle node | | {idle_mib:.0f} MiB |\n"
-    table += f"| A busy web worker | | {worker_mib:.0f} MiB |\n"
-    table += f"| Its machine's agent | | {agent_mib:.0f} MiB |\n"
+    memory = f"{idle_mib:.0f}, {worker_mib:.0f} and {agent_mib:.0f} MiB"
+    table += f"| **Memory** of an idle node, a busy web worker and its agent | | {memory} |\n"
     return TABLE.sub(table, page)
 
 

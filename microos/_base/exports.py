@@ -25,7 +25,7 @@ def export_lazily(namespace: dict[str, Any]) -> None:
         path = f"{package}.{name}"
         if name in namespace["__all__"]:
             return _import_export(namespace, package_code, name)
-        if (package == "microos" and name in PUBLIC_MODULES) or path in INTEGRATIONS:
+        if (package == "microos" and name in PUBLIC_MODULES) or path in INTEGRATIONS + LIBRARIES:
             # Support `microos.kv` without an explicit `import microos.kv`, so that attribute access
             # never depends on import order.
             return import_module(path)
@@ -69,6 +69,9 @@ INTEGRATIONS = tuple(
     )
 )
 """Public modules that load a web framework or the node as soon as they are imported."""
+
+LIBRARIES = ("microos.gossip", "microos.raft", "microos.ring")
+"""The protocol cores that work without a node. Their API is provisional."""
 
 
 def _imports(code: CodeType) -> dict[str, tuple[str, str]]:

@@ -118,7 +118,7 @@ class Gossip:
             received_at: Returns when bytes last arrived from a node over TCP.
 
         Raises:
-            LimitError: If the name or the labels are too long.
+            LimitError: If an ID is out of range, or the name or the labels are too long.
         """
         _validate_local_member(me)
         state = GossipState(
@@ -633,6 +633,12 @@ class Gossip:
 
 
 def _validate_local_member(me: LocalMember) -> None:
+    if not (0 < len(me.node_id) <= 32 and 0 < me.boot < 1 << 64):
+        raise LimitError(
+            "expected a node ID of 1 to 32 characters and a boot ID from 1 to 2**64 - 1, "
+            f"got {me.node_id!r} and {me.boot}",
+            reason="size",
+        )
     name_size = len(me.name.encode())
     labels_size = len(encode(me.labels))
     if not 0 < name_size <= limits.NAME_LENGTH:

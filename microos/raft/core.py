@@ -42,7 +42,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from microos._base import limits
 from microos._base.types import LEAP, LEAP_INTERVAL, Index, NodeId, RandomSource, Term, is_leap
+from microos.errors import LimitError, SettingsError
 from microos.raft import configuration as configurations
 from microos.raft import diagnostics
 from microos.raft.apply_queue import ApplyQueue
@@ -156,8 +158,12 @@ class Raft:
                 After a restart, pass `now` plus half the election timeout, because the member may
                 have acknowledged a leader just before it restarted.
             boot: This process's random boot ID, which marks its tenures (see `lineage.py`).
+
+        Raises:
+            SettingsError: If the heartbeat interval is too long.
         """
-        assert settings.heartbeat_interval <= settings.election_timeout_max / 8
+        if settings.heartbeat_interval > settings.election_timeout_max / 8:
+            raise SettingsError(["heartbeat_interval must be at most election_timeout_max / 8"])
         # The state machines must have loaded the snapshot, and the log must continue from there.
         snapshot_index = log.mark.index if log.mark is not None else 0
         assert max(snapshot_index, log.first_index - 1) <= applied <= log.last_index
@@ -281,7 +287,7 @@ class Raft:
         effects.committed = self._apply_queue.take_batch(self.commit)
         return effects
 
-    # Requests. These methods report failure through their return value instead of raising.
+    # Requests. A request that this member can't serve right now doesn't raise an exception.
 
     def save_commit(self) -> None:
         """Write the commit index now, instead of with the next entries.
@@ -299,8 +305,17 @@ class Raft:
             now: This member's clock, in seconds.
             leader_only: If this member isn't the leader, drop the commands instead of forwarding
                 them.
+
+        Returns:
+            Whether the commands were appended, forwarded or dropped. They aren't committed yet.
+
+        Raises:
+            LimitError: If a command exceeds 2 MiB. The followers would reject its entry, and
+                nothing after it could be committed.
         """
         assert data
+        if max(map(len, data)) > limits.COMMAND_MAX:
+            raise LimitError(f"a command exceeds the limit of {limits.COMMAND_MAX} bytes; split it")
         self._now = max(self._now, now)
         if self.leadership is not None:
             return self.leadership.propose(data, self._now)

@@ -35,7 +35,7 @@ class RaftEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Log time in microseconds. This cluster-wide monotonic timestamp is set by the leader."""
     kind: int
     data: bytes
-    """An encoded `LogCommand` or `Configuration`. A no-op entry holds the leader's boot ID."""
+    """A proposed command, an encoded `Configuration`, or in a no-op the leader's boot ID."""
 
 
 class LogCommand(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -27,6 +27,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from microos._base.types import Index, Term
+from microos.raft.configuration import is_valid
 from microos.raft.entry import (
     Configuration,
     EntryKind,
@@ -62,7 +63,12 @@ class RaftLog:
                 offset.
             mark: The latest snapshot. Entries that conflict with it are discarded.
             configuration: The initial configuration, if there is no snapshot.
+
+        Raises:
+            ValueError: If the configuration is unsorted, or lists a member twice.
         """
+        if not is_valid(configuration):
+            raise ValueError(f"expected sorted tuples of distinct members, got {configuration}")
         self.mark = mark
         self.pending: SnapshotMark | None = None
         """A snapshot from the leader that has yet to be stored and loaded."""

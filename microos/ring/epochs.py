@@ -677,12 +677,10 @@ def _place_replicas(
     members: Iterable[RingMember], cache: PlacementCache | None
 ) -> tuple[ReplicaSet, ...]:
     """Return each slot's replica set. Equal replica sets share one object."""
-    owners = [member.owner for member in members]
+    owners = {member.node_id: member.owner for member in members}
     table = placement_table(members, REPLICAS, cache)
-    replica_sets = {
-        indexes: tuple(owners[index] for index in indexes) for indexes in dict.fromkeys(table)
-    }
-    return tuple([replica_sets[indexes] for indexes in table])
+    replica_sets = {row: tuple(owners[node_id] for node_id in row) for row in dict.fromkeys(table)}
+    return tuple([replica_sets[row] for row in table])
 
 
 def _sharing_unchanged(

@@ -58,8 +58,8 @@ TopologyPath = tuple[str, ...]
 NODE_LEVEL = 4
 """The length of a node's path. The shorter paths are failure domains."""
 
-PlacementTable = tuple[tuple[int, ...], ...]
-"""For each slot, its owners in order of preference, as indexes into the sorted member list."""
+PlacementTable = tuple[tuple[NodeId, ...], ...]
+"""For each slot, its owners in order of preference."""
 
 
 @functools.cache
@@ -124,13 +124,21 @@ def placement_table(
 
     Args:
         members: Distinct nodes in any order. Only their ID, weight and location matter.
-        replicas: The replication factor, from 1 to `limits.RING_REPLICAS`.
+        replicas: The replication factor, at least 1.
         cache: Scores from earlier tables. They affect only the speed, never the result.
 
     Returns:
-        1,024 tuples of `min(replicas, len(members))` indexes into the members sorted by node ID.
+        1,024 tuples of `min(replicas, len(members))` node IDs.
+
+    Raises:
+        ValueError: If two members have the same ID, or if `replicas` or a weight is below 1.
     """
     ordered = sorted(members, key=lambda member: member.node_id)
+    node_ids = [member.node_id for member in ordered]
+    if len(set(node_ids)) < len(node_ids):
+        raise ValueError(f"each member needs a node ID of its own, got {node_ids}")
+    if replicas < 1 or any(member.weight < 1 for member in ordered):
+        raise ValueError("the number of replicas and each member's weight must be at least 1")
     owners_per_slot = min(replicas, len(ordered))
     if owners_per_slot == 0:
         return ((),) * SLOTS  # Without members, no slot has an owner.
@@ -147,7 +155,8 @@ def placement_table(
     if last is not None and last.arguments == arguments:
         return last.table
 
-    table = _TableBuilder(ordered, owners_per_slot).build(cache.scores_for(ordered))
+    rows = _TableBuilder(ordered, owners_per_slot).build(cache.scores_for(ordered))
+    table = tuple([tuple([node_ids[index] for index in row]) for row in rows])
     cache.last = _CachedTable(arguments, table)
     return table
 
@@ -167,7 +176,7 @@ class _TableBuilder:
         self._fits_cache: dict[tuple[int, tuple[int, ...]], bool] = {}
         """The results of `_fits`. In a small cluster, most slots ask the same few questions."""
 
-    def build(self, member_scores: Sequence[Sequence[int]]) -> PlacementTable:
+    def build(self, member_scores: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
         """Assign the first owner of every slot, then the second, and so on."""
         # Rank the members for each slot. The sort is stable, so ties are broken by node ID.
         indexes = range(len(member_scores))
@@ -183,7 +192,7 @@ class _TableBuilder:
                 chosen = self._choose(rankings[slot], replica_sets[slot], caps)
                 replica_sets[slot] += (chosen,)
                 self._assigned[chosen] += 1
-        return tuple(replica_sets)
+        return replica_sets
 
     def _choose(self, ranking: list[int], replica_set: tuple[int, ...], caps: list[int]) -> int:
         """Return the best member to add to a replica set."""

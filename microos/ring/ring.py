@@ -47,7 +47,8 @@ class RingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node that participates in a ring epoch."""
 
     node_id: NodeId
-    boot: BootId
+    boot: BootId = BootId(0)
+    """The member's process. It doesn't affect the placement of replicas."""
     weight: int = 1
     """The member's relative share of the replicas, from 1 to `limits.RING_WEIGHT_MAX`."""
     zone: str = ""
@@ -87,7 +88,7 @@ def seed_of(bucket: str) -> int:
 
 
 def slot_of(seed: int, key: bytes) -> int:
-    """Return the slot that a key hashes to. Takes about 0.1 µs."""
+    """Return a key's slot, from 0 to 1023, given its bucket's seed. Takes about 0.1 µs."""
     return xxh3(key, seed) & (SLOTS - 1)
 
 

@@ -32,6 +32,7 @@ GUIDES = matching(
     "docs/tutorial.md",
     "docs/coming-from/*.md",
     "docs/guides/*.md",
+    "docs/libraries/*.md",
     "docs/packages/*.md",
 )
 

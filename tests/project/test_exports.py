@@ -25,7 +25,7 @@ import msgspec
 import pytest
 
 import microos
-from microos._base.exports import INTEGRATIONS
+from microos._base.exports import INTEGRATIONS, LIBRARIES
 from microos._kernel.execution.handle import Handle
 from microos.blocking import LazyNode
 from microos.integrations.django import CacheLock
@@ -40,6 +40,7 @@ from tests.support.public_api import (
     exports,
     is_ours,
     members,
+    provisional_names,
     snapshot,
     syntax_of,
 )
@@ -253,12 +254,13 @@ def names_used_by(path: Path) -> Iterator[str]:
 
 def test_examples_guides_and_behavior_tests_use_only_public_names() -> None:
     patterns = ("README.md", "docs/**/*.md", "examples/**/*.py", "tests/api/behavior/*.py")
+    public = {*exports(), *provisional_names(), *MODULES, *INTEGRATIONS, *LIBRARIES}
     private = [
         f"{path.relative_to(ROOT)}: {name}"
         for pattern in patterns
         for path in sorted(ROOT.glob(pattern))
         for name in names_used_by(path)
-        if name not in exports() and name not in (*MODULES, *INTEGRATIONS)
+        if name not in public
     ]
 
     assert private == []
@@ -269,6 +271,26 @@ def test_importing_the_public_packages_loads_nothing_expensive() -> None:
     loaded = loaded_by(f"import {', '.join(packages)}, microos.testing._pytest_plugin")
 
     assert not loaded & EXPENSIVE - loaded_by("import pytest")
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_library_and_its_example_load_no_other_part(library: str) -> None:
+    name = library.removeprefix("microos.")
+    [example] = ROOT.glob(f"examples/{name}_*.py")
+
+    loaded = loaded_by(f"from {library} import *; import examples.{example.stem}")
+
+    parts = {each.split(".")[1] for each in loaded if each.startswith("microos.")}
+    assert parts == {name, "_base", "errors", "settings"}
+    assert not loaded & {"trio", "cryptography"}
+
+
+def test_the_page_of_each_library_names_all_of_its_exports() -> None:
+    for export in provisional_names():
+        _, library, name = export.split(".")
+        page = (ROOT / f"docs/libraries/{library}.md").read_text(encoding="utf-8")
+
+        assert re.search(rf"`{name}\b", page), export
 
 
 def test_a_name_that_needs_an_extra_fails_when_it_is_called() -> None:

@@ -196,7 +196,7 @@ PROTOCOL_CORES = {"gossip", "raft", "ring", "rpc"}
 PURE_MODULES = (
     *("errors", "settings", "_base.backoff", "_base.codec", "_base.deadlines"),
     *("_base.exceptions", "_base.hashing", "_base.hlc", "_base.limits", "_base.types"),
-    *("_base.timers", "_base.window"),
+    *("_base.exports", "_base.timers", "_base.window"),
 )
 
 

@@ -117,6 +117,7 @@ class Folder:
 
 TOP_TO_BOTTOM = [
     "docs/README.md",
+    "docs/libraries/*.md",
     "docs/packages/*.md",
     "docs/coming-from/consul.md",
     "docs/coming-from/grpc.md",

@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from microos._base.exports import INTEGRATIONS, PUBLIC_MODULES
+from microos._base.exports import INTEGRATIONS, LIBRARIES, PUBLIC_MODULES
 from microos._base.fields import Section, field_types, is_preset_only
 
 SNAPSHOT = Path(__file__).parents[1] / "project/exports.txt"
@@ -27,6 +27,11 @@ def exports() -> dict[str, Any]:
         for module in (*MODULES, *INTEGRATIONS)
         for name in sorted(import_module(module).__all__)
     }
+
+
+def provisional_names() -> list[str]:
+    """Return the exports of the protocol cores, whose reference is in docs/libraries."""
+    return [f"{module}.{name}" for module in LIBRARIES for name in import_module(module).__all__]
 
 
 def classes() -> list[type]:
@@ -102,7 +107,7 @@ def snapshot() -> str:
         if is_new:
             seen.add(value)
         lines.append(" ".join([name, *(members(value) if is_new else ())]))
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines + provisional_names()) + "\n"
 
 
 if __name__ == "__main__":

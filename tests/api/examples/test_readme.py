@@ -1,4 +1,4 @@
-"""Runs the README's two examples as real processes, with the code and commands that it prints."""
+"""Runs the README's examples as real processes, with the code and commands that it prints."""
 
 from __future__ import annotations
 
@@ -66,6 +66,16 @@ def test_two_services_find_each_other(first: str, second: str, folder: Folder) -
     printed = eventually(lambda: folder.run(f"{call} --node {address}"), "the call succeeds")
 
     assert printed.strip() == expected == "36"
+
+
+def test_the_simulated_partition_passes(folder: Folder) -> None:
+    folder.install("README.md")
+    [command] = re.findall(r"`(pytest .*?)`", (ROOT / "README.md").read_text(encoding="utf-8"))
+
+    status = folder.start(command).wait(START_TIMEOUT)
+
+    assert status == 0
+    assert "1 passed" in folder.log
 
 
 def send(curl: str, port: str) -> str:

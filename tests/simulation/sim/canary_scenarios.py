@@ -776,7 +776,8 @@ class _Bridged(_Staged):
             for a in owners:
                 members = tuple(m for m in state.members if m.node_id != node_id(a))
                 row = placement_table(members, 3)[place_of(key)[0]]
-                after = _numbers(tuple(members[index].owner for index in row))
+                by_id = {member.node_id: member.owner for member in members}
+                after = _numbers(tuple(by_id[each] for each in row))
                 d = [n for n in after if n not in owners]
                 b, c = [n for n in owners if n != a]
                 if len(d) == 1:

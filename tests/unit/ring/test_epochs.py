@@ -45,7 +45,8 @@ from tests.unit.ring.log import Log, members, owner, proposal
 
 def rows(names: str) -> list[ReplicaSet]:
     of = members(names)
-    return [tuple(of[index].owner for index in row) for row in placement_table(of, 3)]
+    owners = {member.node_id: member.owner for member in of}
+    return [tuple(owners[node_id] for node_id in row) for row in placement_table(of, 3)]
 
 
 # Proposals.
@@ -304,8 +305,9 @@ class Model:
 
     def propose(self, command: ProposeRingEpoch) -> None:
         self.number = command.number
-        for slot, indexes in enumerate(placement_table(command.members, 3)):
-            new = tuple(command.members[index].owner for index in indexes)
+        owners = {member.node_id: member.owner for member in command.members}
+        for slot, row in enumerate(placement_table(command.members, 3)):
+            new = tuple(owners[node_id] for node_id in row)
             if slot not in self.current:
                 self.current[slot] = new
             elif new == self.current[slot]:

@@ -41,8 +41,13 @@ def cluster(chance: Random, count: int) -> list[RingMember]:
     return [RingMember(NodeId(f"{chance.getrandbits(128):032x}"), BootId(1)) for _ in range(count)]
 
 
-def owned(found: PlacementTable) -> Counter[int]:
-    return Counter(index for row in found for index in row)
+def owned(found: PlacementTable) -> Counter[NodeId]:
+    return Counter(node_id for row in found for node_id in row)
+
+
+def placed(of: list[RingMember], replicas: int) -> list[list[RingMember]]:
+    by_id = {member.node_id: member for member in of}
+    return [[by_id[node_id] for node_id in row] for row in placement_table(of, replicas)]
 
 
 @pytest.mark.parametrize(
@@ -72,12 +77,11 @@ def test_tables_match_the_vectors(
 ) -> None:
     found = placement_table(of, replicas)
 
-    named = [[of[index].node_id for index in row] for row in found]
-    assert ["".join(named[slot]) for slot in (0, 1, 2, 3, 1023)] == rows.split()
-    assert [owned(found)[index] for index in range(len(of))] == [
+    assert ["".join(found[slot]) for slot in (0, 1, 2, 3, 1023)] == rows.split()
+    assert [owned(found)[member.node_id] for member in of] == [
         int(n) for n in replica_counts.split()
     ]
-    assert xxh3("\n".join(",".join(row) for row in named).encode()) == checksum
+    assert xxh3("\n".join(",".join(row) for row in found).encode()) == checksum
 
 
 def test_scores_match_the_vectors() -> None:
@@ -105,7 +109,11 @@ def test_tables_without_regions_are_those_of_earlier_versions() -> None:
             for member in cluster(chance, number % 9 + 1)
         ]
 
-    found = "".join(f"{placement_table(of, 3)}{digest(of, 3)}" for of in map(drawn, range(60)))
+    def indexes(of: list[RingMember]) -> tuple[tuple[int, ...], ...]:
+        node_ids = sorted(member.node_id for member in of)
+        return tuple(tuple(map(node_ids.index, row)) for row in placement_table(of, 3))
+
+    found = "".join(f"{indexes(of)}{digest(of, 3)}" for of in map(drawn, range(60)))
 
     assert xxh3(found.encode()) == CHECKSUM
 
@@ -129,7 +137,7 @@ def test_keys_are_spread_evenly_in_the_worst_of_twenty_clusters() -> None:
     for number in range(20):
         found = placement_table(cluster(Random(number), 10), 3)
         for rank in ((0,), (0, 1, 2)):
-            load = Counter[int]()
+            load = Counter[NodeId]()
             for slot, row in enumerate(found):
                 load.update({row[place]: keys[slot] for place in rank})
             assert max(load.values()) * 10 <= 1.25 * load.total()
@@ -161,7 +169,7 @@ def test_twice_the_weight_gets_twice_the_keys() -> None:
         )
         load = Counter[NodeId]()
         for slot, row in enumerate(placement_table(of, 3)):
-            load.update({of[index].node_id: keys[slot] for index in row})
+            load.update(dict.fromkeys(row, keys[slot]))
         single = sum(load[member.node_id] for member in others) / 9
         assert 1.6 <= load[heavy.node_id] / single <= 2.4
 
@@ -175,7 +183,7 @@ def test_joining_and_leaving_move_little_more_than_necessary(count: int) -> None
         small = large[: number % count] + large[number % count + 1 :]
 
         before, after = (
-            [{of[index].node_id for index in row} for row in placement_table(of, 3, kept)]
+            [set(row) for row in placement_table(of, 3, kept)]
             for of in (small, large)
         )
 
@@ -220,16 +228,15 @@ def test_table_depends_on_the_members_alone(
 def test_rows_contain_each_owner_once_and_spread_zones_as_far_as_possible(
     of: list[RingMember], replicas: int
 ) -> None:
-    ordered = sorted(of, key=lambda member: member.node_id)
     zones = Counter(member.zone for member in of)
     expected = min(replicas, len(of))
     # The most replicas of a row that one zone must take, given large enough zones.
     most = -(-expected // len(zones))
     tight = any(size < most for size in zones.values())
 
-    for row in placement_table(of, replicas):
+    for row in placed(of, replicas):
         assert len(row) == len({*row}) == expected
-        in_zone = Counter(ordered[index].zone for index in row)
+        in_zone = Counter(member.zone for member in row)
         assert tight or max(in_zone.values()) <= most
 
 
@@ -243,8 +250,8 @@ def test_no_host_has_two_replicas_of_a_slot(workers: list[int], zone: str) -> No
         for worker in range(count)
     ]
 
-    for row in placement_table(of, 3):
-        assert len({of[index].host for index in row}) == 3
+    for row in placed(of, 3):
+        assert len({member.host for member in row}) == 3
 
 
 def in_regions(*zones: str) -> list[RingMember]:
@@ -273,7 +280,7 @@ def test_replicas_are_spread_over_regions_first_then_over_their_zones(
     of = sorted(in_regions(*zones.split()), key=lambda member: member.node_id)
     regions = list(dict.fromkeys(region_of(zone) for zone in zones.split()))
 
-    rows = [[of[index] for index in row] for row in placement_table(of, 3)]
+    rows = placed(of, 3)
 
     counts = [Counter(member.region for member in row) for row in rows]
     assert tuple({count[region] for count in counts} for region in regions) == of_region
