@@ -214,6 +214,8 @@ def update_table(page: str, claims: dict[str, list[Bar]]) -> str:
 def verdict(ratio: float) -> str:
     """Describe a ratio of throughputs in words, such as "5.0× slower" for 0.2."""
     factor = max(ratio, 1 / ratio)
+    if factor < 1.05:
+        return "as fast"
     digits = 1 if factor < 10 else 0
     direction = "faster" if ratio >= 1 else "slower"
     return f"{factor:.{digits}f}× {direction}"

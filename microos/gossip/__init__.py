@@ -11,9 +11,31 @@ if TYPE_CHECKING:
     from microos._base.types import Address, BootId, NodeId
     from microos.gossip.core import Gossip
     from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState
-    from microos.gossip.messages import DialCompleted, GossipSender, LinkClosed, decode_datagram, decode_link
+    from microos.gossip.messages import (
+        DialCompleted,
+        GossipSender,
+        LinkClosed,
+        decode_datagram,
+        decode_link,
+    )
     from microos.gossip.outbox import DialRequest, GossipEffects
 
-__all__ = ["Address", "BootId", "DialCompleted", "DialRequest", "Gossip", "GossipEffects", "GossipMember", "GossipSender", "LinkClosed", "LocalMember", "MemberFile", "MemberState", "NodeId", "decode_datagram", "decode_link"]
+__all__ = [
+    "Address",
+    "BootId",
+    "DialCompleted",
+    "DialRequest",
+    "Gossip",
+    "GossipEffects",
+    "GossipMember",
+    "GossipSender",
+    "LinkClosed",
+    "LocalMember",
+    "MemberFile",
+    "MemberState",
+    "NodeId",
+    "decode_datagram",
+    "decode_link",
+]
 
 export_lazily(globals())

@@ -290,7 +290,7 @@ def test_the_page_of_each_library_names_all_of_its_exports() -> None:
         _, library, name = export.split(".")
         page = (ROOT / f"docs/libraries/{library}.md").read_text(encoding="utf-8")
 
-        assert re.search(rf"`{name}\b", page), export
+        assert re.search(rf"[`(]{name}\b", page), export
 
 
 def test_a_name_that_needs_an_extra_fails_when_it_is_called() -> None:

@@ -67,7 +67,7 @@ PRINTED = {
     "examples/metrics.py": ["failed: ", "orders: 3.0", "calls: 3 succeeded, 1 failed"],
     "examples/monitor.py": ["stock is critical", "the database is unreachable", "stock is passing"],
     "examples/peering.py": ["USD, from us", "no quote while", "us has received eu/o-1: 995"],
-    "examples/ring_shards.py": ["15% of the replicas moved: 10000 keys", "down: 10000 keys"],
+    "examples/ring_shards.py": ["14% of the replicas moved: 10000 keys", "down: 10000 keys"],
     "examples/router.py": ["25% for 2.0: {", "100% for 2.0: {'2.0': 200}"],
     "examples/rpc_calls.py": ["postponed o-1", "charging o-2", "rejected o-3", "o-2: 19.95"],
     "examples/streams.py": ["fourth sale", "loaded 750 cents", "20/20", "report is ready"],

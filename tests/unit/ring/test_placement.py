@@ -183,8 +183,7 @@ def test_joining_and_leaving_move_little_more_than_necessary(count: int) -> None
         small = large[: number % count] + large[number % count + 1 :]
 
         before, after = (
-            [set(row) for row in placement_table(of, 3, kept)]
-            for of in (small, large)
+            [set(row) for row in placement_table(of, 3, kept)] for of in (small, large)
         )
 
         joined = sum(len(new - old) for old, new in zip(before, after, strict=True))
