@@ -10,7 +10,7 @@ as a *tunnel*:
            ◀─ DATA, ACK ─▶ mediator ◀─ DATA, ACK ─▶     only if TCP fails too
 
 Either way the result is an ordinary link, with an end-to-end handshake and TLS session, so a
-mediator vouches for nobody. It keeps no state either: a tunnel is reset if any of its frames is
+mediator needn't be trusted. It keeps no state either: a tunnel is reset if any of its frames is
 lost.
 
 Sources: RFC 5128, §3.1 for tunnels and §3.2 for connection reversal.

@@ -206,8 +206,8 @@ class NodeTransport:
         local = self._local
         if not self._address_book.is_leaf(node_id):
             return None
-        anchors = self.gossip.core.anchors(node_id)
-        mediators = [anchor_id for anchor_id in anchors if anchor_id != local.node_id]
+        hubs = self.gossip.core.hubs(node_id)
+        mediators = [hub_id for hub_id in hubs if hub_id != local.node_id]
         own_address = None if self._address_book.is_leaf(local.node_id) else local.address
         return await self._rendezvous.dial(address, node_id, mediators, own_address)
 

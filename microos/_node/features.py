@@ -27,7 +27,7 @@ from microos.db._databases import Databases
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
-from microos.discovery._keeper import RegistrationKeeper
+from microos.discovery._tracker import RegistrationTracker
 from microos.discovery._registry import Registry
 from microos.event._events import Events
 from microos.event._groups.state_machine import GroupStateMachine
@@ -196,7 +196,7 @@ def build_features(
 
     # Registered HTTP services.
     auth_state = auth_driver.log.state_machine
-    RegistrationKeeper(kernel, registry, lambda name: name in auth_state.accounts).register()
+    RegistrationTracker(kernel, registry, lambda name: name in auth_state.accounts).register()
     for server in external_servers(services):
         from microos.discovery._declared import DeclaredInstance
 

@@ -196,7 +196,7 @@ class Exports:
         recorder = self._kernel.telemetry.recorder
         span = recorder.handler("microos.peering", request.span, request.metadata, None)
         with span, acting_as(peer):
-            body, metadata = await self._routing.relay(
+            body, metadata = await self._routing.call_for_peering(
                 contract, request.body, request.timeout, request.metadata
             )
         return CallResult(body, dict(metadata))

@@ -18,7 +18,7 @@ from microos.auth import _tokens as tokens
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._own_token import ServiceToken
-from microos.auth._peers import RELAY_PREFIX, PeerAccounts
+from microos.auth._peers import PEERING_TOKEN_PREFIX, PeerAccounts
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, UnauthorizedError
 from microos.settings import AuthSettings
@@ -47,7 +47,7 @@ class AccountAuthority(TokenAuthority):
         return self._issuer.tokens.cached_identity(token) or self._peers.verified.get(token)
 
     async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
-        if token.startswith(RELAY_PREFIX):
+        if token.startswith(PEERING_TOKEN_PREFIX):
             return await self._peers.verify(token, recipient)
         return await self._issuer.verify(token, recipient)
 

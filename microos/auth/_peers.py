@@ -2,7 +2,7 @@
 
 Such an account can't log in (`_secrets.py`), so it never holds a token that some route might accept
 from "any account". It sends its secret with each request instead. The node that has checked the
-secret then tells the callee the account's name, in a *relay token*. That needs no signature,
+secret then tells the callee the account's name, in a *peering token*. That needs no signature,
 because it is only accepted on a connection from that node, and nodes trust each other.
 """
 
@@ -17,8 +17,8 @@ from microos.auth._messages import StoredAccount
 from microos.auth._passwords import matches_generated
 from microos.errors import UnauthorizedError
 
-RELAY_PREFIX = "peering:"
-"""The start of a relay token, which is `peering:NODE_ID:ACCOUNT`."""
+PEERING_TOKEN_PREFIX = "peering:"
+"""The start of a peering token, which is `peering:NODE_ID:ACCOUNT`."""
 
 
 def is_peer(account: StoredAccount) -> bool:
@@ -26,16 +26,16 @@ def is_peer(account: StoredAccount) -> bool:
 
 
 class PeerAccounts:
-    """Authenticates other clusters, and the calls that nodes relay for them."""
+    """Authenticates other clusters, and the calls that nodes make for them."""
 
     def __init__(self, log: AuthLog, node_id: str) -> None:
         self._log = log
         self._node_id = node_id
         self.verified: dict[str, Identity] = {}
-        """The identities of relay tokens. This is cleared whenever the accounts change."""
+        """The identities of peering tokens. This is cleared whenever the accounts change."""
 
     def authenticate(self, name: str, secret: str) -> Identity | None:
-        """Return the identity with which to relay an account's calls, or None. Thread-safe."""
+        """Return the identity with which to make an account's calls, or None. Thread-safe."""
         account = self._log.state_machine.accounts.get(name)
         # The secret is a generated one, so it needs neither a slow hash nor a limit on guesses.
         if not matches_generated(secret, "" if account is None else account.secret):
@@ -47,8 +47,8 @@ class PeerAccounts:
         return identity == self._identity(identity.name, self._node_id)
 
     async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
-        """Return the identity of a relay token, as a handler sees it."""
-        holder, _, name = token.removeprefix(RELAY_PREFIX).partition(":")
+        """Return the identity of a peering token, as a handler sees it."""
+        holder, _, name = token.removeprefix(PEERING_TOKEN_PREFIX).partition(":")
         identity = None
         if recipient is not None and recipient.sender == holder:
             if self._identity(name, holder) is None:
@@ -69,6 +69,6 @@ class PeerAccounts:
         if account is None or account.is_disabled or not is_peer(account):
             return None
         scopes = frozenset([each for each in account.scopes if each.startswith(EXPORT_PREFIX)])
-        token = f"{RELAY_PREFIX}{node_id}:{name}"
+        token = f"{PEERING_TOKEN_PREFIX}{node_id}:{name}"
         held = frozenset(account.scopes)
         return Identity(name, scopes, name, metadata=account.metadata, token=token, held=held)

@@ -1,16 +1,17 @@
 """The half of an outbox's relay that feeds tasks into the queue.
 
-    a page of each lane with room ─▶ enqueue by position ─┬─▶ delete the accepted rows
-                                                          └─▶ postpone the rejected ones
+    a page of each section with room ─▶ enqueue by position ─┬─▶ delete the accepted rows
+                                                             └─▶ postpone the rejected ones
 
 Only the queue implements a task's options, so every row moves there as soon as it fits, even if it
 isn't due. In the table, it couldn't be cancelled or overtake anything, and the queue might forget
 the task that it depends on or duplicates. The queue keeps each row's ID as a receipt, so a row that
 is relayed twice has no further effect, whatever has become of its task.
 
-Tasks share the columns of events. Their `topic` is negative, and is the sum of their function's
-*band* and an offset (`topic_of`). A *lane* is a range of offsets, and so one range of an index.
-When the quota runs short, the lanes whose rows lose the least by waiting stop first (`_lanes`).
+Tasks share the columns of events, so the indexed `topic` column has to sort them. Each function has
+a *band* of negative topics, and a task's offset within it encodes its priority or due time
+(`topic_of`). The relay reads a band in *sections*, such as that of the delayed tasks. When the
+quota runs short, the sections whose rows lose the least by waiting stop first (`_sections`).
 """
 
 from __future__ import annotations
@@ -60,10 +61,10 @@ ID_PREFIX_LENGTH = 12
 """How many of the 32 digits of a row's ID come from its task's ID. The others are random."""
 
 PAGE_SIZE = 400
-"""The number of tasks that the relay reads from a lane at a time."""
+"""The number of tasks that the relay reads from a section at a time."""
 
 TRICKLE = 1 / 16
-"""The part of its share that a lane gets even though other backlogs have reached its reserve."""
+"""The part of its share that a section gets even though other backlogs have reached its reserve."""
 
 ROOM_PATIENCE = 300.0
 """Seconds for which a function may have no room before that is reported."""
@@ -108,15 +109,15 @@ def id_prefix(task_id: str) -> str:
     return f"{xxh3(task_id.encode()):016x}"[:ID_PREFIX_LENGTH]
 
 
-class _OutboxLane(NamedTuple):
+class _OutboxSection(NamedTuple):
     topics: range
     share: float
-    """The lane stops once its function takes this many times the space that it leaves free.
+    """The section stops once its function takes this many times the space that it leaves free.
 
     A direct `enqueue` gets more, as do cron ticks and steps, which have nowhere else to wait.
     """
     reserve: float
-    """The part of the quota that this lane of all functions together leaves to more urgent tasks.
+    """The section also stops once only this part of the quota is free, whoever uses the rest.
 
     Each further backlog would otherwise halve the free space, and soon the first function would
     exceed even the share of a direct `enqueue`.
@@ -124,7 +125,7 @@ class _OutboxLane(NamedTuple):
     is_due: bool = True
 
     def room(self, usage: QuotaUsage) -> int:
-        """Return how many bytes of the lane's rows may move to the queue."""
+        """Return how many bytes of the section's rows may move to the queue."""
         room = (self.share * usage.free - usage.used) / (self.share + 1)
         room = min(room, usage.free - self.reserve * usage.quota)
         # Next month's reminders must not keep today's tasks from the function's idle workers.
@@ -132,19 +133,19 @@ class _OutboxLane(NamedTuple):
         return int(max(room, TRICKLE * self.share * usage.free - ahead))
 
 
-def _lanes(band: int, now: float) -> list[_OutboxLane]:
+def _sections(band: int, now: float) -> list[_OutboxSection]:
     not_due = _delayed_offset(now) + 1
     return [
         # Postponed rows whose wait is over.
-        _OutboxLane(range(band + POSTPONED, band + int(now) + 1), share=2, reserve=1 / 4),
+        _OutboxSection(range(band + POSTPONED, band + int(now) + 1), share=2, reserve=1 / 4),
         # Positive priorities, and then tasks with `id` or `after`.
-        _OutboxLane(range(band, band + ORDINARY), share=2, reserve=1 / 4),
+        _OutboxSection(range(band, band + ORDINARY), share=2, reserve=1 / 4),
         # Delayed tasks that are due by the end of this minute.
-        _OutboxLane(range(band + DELAYED, band + not_due), share=2, reserve=1 / 4),
+        _OutboxSection(range(band + DELAYED, band + not_due), share=2, reserve=1 / 4),
         # Priority 0, and then negative priorities.
-        _OutboxLane(range(band + ORDINARY, band + DELAYED), share=1, reserve=1 / 3),
+        _OutboxSection(range(band + ORDINARY, band + DELAYED), share=1, reserve=1 / 3),
         # The other delayed tasks.
-        _OutboxLane(
+        _OutboxSection(
             range(band + not_due, band + POSTPONED), share=1 / 2, reserve=1 / 2, is_due=False
         ),
     ]
@@ -229,9 +230,9 @@ class TaskRelay:
         """Add a function's next rows to a page, as far as the queue has room for them."""
         size_of_others = _size_of(page)
         blocked_name = ""
-        for lane in _lanes(band, self._clock.wall()):
+        for section in _sections(band, self._clock.wall()):
             # A band is only a hash, so the name has to come from a row.
-            first = await self._first_task(band, lane)
+            first = await self._first_task(band, section)
             if first is None:
                 continue
             name = first.request.name
@@ -239,10 +240,10 @@ class TaskRelay:
             # The queue doesn't know yet about the rows that are on the page.
             size = _size_of(page)
             used = usage.used + size - size_of_others
-            room = lane.room(replace(usage, used=used, free=usage.free - size))
+            room = section.room(replace(usage, used=used, free=usage.free - size))
             if room > 0:
-                page |= await self._read(band, lane, min(room, limits.EVENT_BATCH_BYTES))
-            elif lane.is_due:
+                page |= await self._read(band, section, min(room, limits.EVENT_BATCH_BYTES))
+            elif section.is_due:
                 blocked_name = name
 
         has_added_rows = _size_of(page) > size_of_others
@@ -301,16 +302,16 @@ class TaskRelay:
         # Time without a relay doesn't count, or a first rejection could cost ten minutes.
         return self._clock.wall() - max(task.added, self._started)
 
-    async def _first_task(self, band: int, lane: _OutboxLane) -> OutboxTask | None:
-        head = await self._outbox.tasks(lane.topics, count=1, size=0)
+    async def _first_task(self, band: int, section: _OutboxSection) -> OutboxTask | None:
+        head = await self._outbox.tasks(section.topics, count=1, size=0)
         tasks = await self._screen(band, head)
         if head and not tasks:
             # At one row per poll, a run of denied rows would hold up those behind it.
-            tasks = await self._read(band, lane, limits.EVENT_BATCH_BYTES)
+            tasks = await self._read(band, section, limits.EVENT_BATCH_BYTES)
         return next(iter(tasks.values()), None)
 
-    async def _read(self, band: int, lane: _OutboxLane, size: int) -> dict[OutboxRow, OutboxTask]:
-        return await self._screen(band, await self._outbox.tasks(lane.topics, PAGE_SIZE, size))
+    async def _read(self, band: int, section: _OutboxSection, size: int) -> dict[OutboxRow, OutboxTask]:
+        return await self._screen(band, await self._outbox.tasks(section.topics, PAGE_SIZE, size))
 
     async def _screen(self, band: int, rows: Sequence[OutboxRow]) -> dict[OutboxRow, OutboxTask]:
         """Return the tasks of rows, and move malformed and denied rows out of the way.

@@ -1,6 +1,6 @@
 """Keeps a node's `Service.external` declarations registered for as long as the node runs.
 
-There is nothing to do at shutdown, because the keeper drops the declarers that gossip has lost.
+There is nothing to do at shutdown, because the tracker drops the declarers that gossip has lost.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Takes registrations, and tells the catalog and other features about the committed ones.
 
 request ─▶ any node: rights, allowed networks ─▶ log ─▶ every node's catalog
-             └─▶ a mere renewal goes to the instance's keeper instead (`_keeper.py`)
+             └─▶ a mere renewal goes to the instance's tracker instead (`_tracker.py`)
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -194,13 +194,13 @@ class Registry:
         """Restart the TTL, if there is one, and return False if that takes a command."""
         if not registration.ttl:
             return True
-        keepers = rank_nodes(registration.key, self._kernel.members.adverts.with_log())
-        if registration.state != "passing" or not keepers:
+        trackers = rank_nodes(registration.key, self._kernel.members.adverts.with_log())
+        if registration.state != "passing" or not trackers:
             return False
         body = encode((registration.key, registration.revision))
         deadline = self._clock.now() + min(timeout, registration.ttl) / 4
         try:
-            await self._kernel.calls.attempt(keepers[0], RENEW, body, deadline)
+            await self._kernel.calls.attempt(trackers[0], RENEW, body, deadline)
         except MicroosError:
             return False
         return True

@@ -98,7 +98,7 @@ class StateExchange:
 
         self._merge(push.records, sender, node_id, now)
         if state.me.is_leaf:
-            self._prober.open_monitor_links()  # The new members may include our anchors.
+            self._prober.open_monitor_links()  # The new members may include our hubs.
         if push.needs_reply:
             self.push_pull(node_id, needs_reply=False)
 

@@ -438,7 +438,7 @@ class UpdateHandler:
     ) -> Suspicion:
         """Mark a member as suspect, with a timeout that depends on how many could confirm that."""
         state = self._state
-        witnesses = self._count_witnesses(entry)
+        probers = self._count_probers(entry)
         if not entry.is_live:
             # The suspicion is for a newer incarnation than the tombstone: the member has rejoined.
             self._revive(entry)
@@ -451,9 +451,9 @@ class UpdateHandler:
         if state.me.is_leaf and by == state.me.node_id:
             expected = 0  # Nobody takes up a leaf's accusation.
         elif entry.is_leaf:
-            expected = max(0, witnesses - 1)  # The accuser can't confirm itself.
+            expected = max(0, probers - 1)  # The accuser can't confirm itself.
         else:
-            expected = expected_confirmations(witnesses + 1)  # Its count includes the suspect.
+            expected = expected_confirmations(probers + 1)  # Its count includes the suspect.
 
         base = min_timeout(state.table.size, state.settings)
         suspicion = Suspicion(
@@ -463,18 +463,18 @@ class UpdateHandler:
             base=base,
             ceiling=base * SUSPICION_CEILING_FACTOR,
             accusers={by},
-            # Refused connections need a second witness, provided that there is one.
-            refused_needed=1 if witnesses <= 1 else 2,
+            # Refused connections need a second prober, provided that there is one.
+            refused_needed=1 if probers <= 1 else 2,
             refused_wait=state.settings.refused_wait,
         )
         state.suspicions[entry.node_id] = suspicion
         return suspicion
 
-    def _count_witnesses(self, suspect: MemberEntry) -> int:
-        """Count the members that can probe a suspect: a leaf's anchors, or the rest of the ring."""
+    def _count_probers(self, suspect: MemberEntry) -> int:
+        """Count the members that can probe a suspect: a leaf's hubs, or the rest of the ring."""
         table = self._state.table
         if suspect.is_leaf:
-            return len(table.anchors(suspect.node_id))
+            return len(table.hubs(suspect.node_id))
         is_in_ring = suspect.is_live
         return len(table.ring) - 1 if is_in_ring else len(table.ring)
 

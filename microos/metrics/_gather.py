@@ -1,6 +1,6 @@
 """Collects the metrics of the whole cluster, for a scrape, for the console or for a query.
 
-    ask every node ──┬─▶ store what has changed ─▶ add up each instance ─▶ `ClusterReport`
+    ask every node ──┬─▶ store what has changed ─▶ add up each label ─▶ `ClusterReport`
     read the ledger ─┘                             (in a thread)
     run the cluster collectors ─────────────────────────────────────────▲
 
@@ -28,16 +28,16 @@ from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.metrics._ledger import (
-    InstanceProcess,
-    InstanceTotals,
+    LabelHolder,
+    LedgerTotals,
     LedgerSnapshot,
     MetricLedger,
     current_callees,
-    instances_by_reporter,
+    labels_by_reporter,
 )
 from microos.metrics._reports import (
     ClusterReport,
-    InstanceMetrics,
+    MetricRow,
     MetricReport,
     MetricRequest,
     MetricSets,
@@ -107,7 +107,7 @@ class MetricGathering:
                 )
 
             absent = self._absent_members(missing)
-            instances, has_stored_series = await self._instances_to_show(
+            rows, has_stored_series = await self._rows_to_show(
                 reports, absent, has_ledger=has_ledger
             )
 
@@ -117,7 +117,7 @@ class MetricGathering:
             cluster = self._collected | collector_states(self._states)
         absent_names = tuple(sorted(member.name for member in absent))
         return ClusterReport(
-            instances, missing=absent_names, has_ledger=has_ledger, cluster=cluster
+            rows, missing=absent_names, has_ledger=has_ledger, cluster=cluster
         )
 
     async def _ask_nodes_and_read_ledger(
@@ -148,10 +148,10 @@ class MetricGathering:
             if member.name in missing and member.state is not MemberState.LEFT
         ]
 
-    async def _instances_to_show(
+    async def _rows_to_show(
         self, reports: list[MetricReport], absent: list[GossipMember], *, has_ledger: bool
-    ) -> tuple[list[InstanceMetrics], bool]:
-        """Return each instance's metrics, and whether their series have been stored as seen."""
+    ) -> tuple[list[MetricRow], bool]:
+        """Return the report's rows, and whether their series have been stored as seen."""
         # If a node has shown Prometheus values that it couldn't store, the ledger is behind, and
         # Prometheus takes any step back from what it has already seen for a counter reset.
         is_behind = self._is_for_prometheus and any(each.has_unrecorded_scrape for each in reports)
@@ -171,18 +171,18 @@ class MetricGathering:
 
     async def _add_up(
         self, reports: list[MetricReport], absent: list[GossipMember], *, is_ledger_current: bool
-    ) -> list[InstanceMetrics]:
-        """Compute the metrics of each instance, in a thread."""
+    ) -> list[MetricRow]:
+        """Compute the row of each instance label, in a thread."""
         members = self._kernel.members.all()
         # A client that gossip has declared dead may only be frozen. It counts as silent, so that
-        # its instance is shown as down instead of disappearing.
+        # its label is shown as down instead of disappearing.
         frozen = [
             member
             for member in members
             if member.state is MemberState.DEAD and member.is_client and not member.is_refused
         ]
 
-        combiner = _InstanceCombiner(
+        combiner = _RowCombiner(
             self._request,
             # The thread gets a copy, because a concurrent gathering may store into the original.
             LedgerSnapshot(self._snapshot.directory, dict(self._snapshot.counts)),
@@ -191,8 +191,8 @@ class MetricGathering:
             callees=current_callees(self._kernel, self._ledger.catalog),
             is_ledger_current=is_ledger_current,
         )
-        instances: list[InstanceMetrics] = await self._kernel.runtime.work(combiner.combine)
-        return instances
+        rows: list[MetricRow] = await self._kernel.runtime.work(combiner.combine)
+        return rows
 
     async def _run_step(
         self, name: str, deadline: float, step: Callable[..., Awaitable[bool]], *arguments: object
@@ -232,9 +232,9 @@ class MetricGathering:
         return await self._ledger.store(self._snapshot, reports, self._timeout)
 
     async def _start_at_zero(
-        self, instances: list[InstanceMetrics], scraped: set[int] | None
-    ) -> list[InstanceMetrics]:
-        """Store the series as seen, and return the instances with the new ones set to 0.
+        self, rows: list[MetricRow], scraped: set[int] | None
+    ) -> list[MetricRow]:
+        """Store the series as seen, and return the rows with the new ones set to 0.
 
         `rate` and `increase` only see the differences between samples, so they would otherwise miss
         everything that a series counted before its first sample, such as a service's first errors.
@@ -244,8 +244,8 @@ class MetricGathering:
                 no series counts as new.
         """
         work = self._kernel.runtime.work
-        zeroed: list[InstanceMetrics]
-        hashes, zeroed = await work(partial(_zero_new_series, instances, scraped or set()))
+        zeroed: list[MetricRow]
+        hashes, zeroed = await work(partial(_zero_new_series, rows, scraped or set()))
 
         def change(data: bytes) -> bytes:
             stored = _decode_hashes(data) if data else ()
@@ -257,35 +257,35 @@ class MetricGathering:
         await self._ledger.bucket.update(
             SCRAPED, change, initial=b"", ttl=SCRAPED_TTL, timeout=self._timeout
         )
-        return instances if scraped is None else zeroed
+        return rows if scraped is None else zeroed
 
 
 def _zero_new_series(
-    instances: list[InstanceMetrics], scraped: set[int]
-) -> tuple[set[int], list[InstanceMetrics]]:
-    """Return the hashes of all cumulative series, and the instances with new series set to 0.
+    rows: list[MetricRow], scraped: set[int]
+) -> tuple[set[int], list[MetricRow]]:
+    """Return the hashes of all cumulative series, and the rows with new series set to 0.
 
     Args:
         scraped: The hashes of the series that Prometheus has already seen.
     """
     all_hashes: set[int] = set()
     zeroed = []
-    for instance in instances:
+    for row in rows:
         # A process that has no instance label is shown under its node name. Those series are only
         # temporary, so they are left as they are.
-        is_under_node_name = instance.instance == instance.node
+        is_under_node_name = row.label == row.node
         if is_under_node_name:
-            zeroed.append(instance)
+            zeroed.append(row)
             continue
 
-        metrics = dict(instance.metrics)
-        for metric_key, metric in cumulative(instance.metrics).items():
-            prefix = f"{instance.instance} {metric_key}"
+        metrics = dict(row.metrics)
+        for metric_key, metric in cumulative(row.metrics).items():
+            prefix = f"{row.label} {metric_key}"
             hashes = {key: xxh3(f"{prefix} {key}".encode()) for key in metric.series}
             all_hashes.update(hashes.values())
             if new_keys := [key for key in metric.series if hashes[key] not in scraped]:
                 metrics[metric_key] = _with_zeros(metric, new_keys)
-        zeroed.append(replace(instance, metrics=metrics))
+        zeroed.append(replace(row, metrics=metrics))
     return all_hashes, zeroed
 
 
@@ -297,7 +297,7 @@ def _with_zeros(metric: SeriesSet, keys: list[SeriesKey]) -> SeriesSet:
     return replace(metric, series=series)
 
 
-class _InstanceCombiner:
+class _RowCombiner:
     """Combines the ledger with the current reports and the nodes that didn't respond."""
 
     def __init__(
@@ -314,29 +314,29 @@ class _InstanceCombiner:
         self._ledger = ledger
         self._reports = {report.reporter: report for report in reports}
         self._silent = {member.node_id: member for member in silent}
-        """The nodes that didn't respond, and haven't been matched with an instance yet."""
+        """The nodes that didn't respond, and haven't been matched with a label yet."""
         self._callees = callees
         self._is_ledger_current = is_ledger_current
         self._declared_keys: set[str] = set()
         self._declared_names: set[str] = set()
 
-    def combine(self) -> list[InstanceMetrics]:
-        labels = instances_by_reporter(self._ledger.directory)
-        instances = []
+    def combine(self) -> list[MetricRow]:
+        labels = labels_by_reporter(self._ledger.directory)
+        rows = []
         for report in self._reports.values():
             self._declared_keys.update(report.metrics)
             self._declared_names.update(metric.name for metric in report.metrics.values())
             if report.reporter not in labels:
-                instances.append(_by_node_name(report, report.metrics))
+                rows.append(_by_node_name(report, report.metrics))
         for label, processes in sorted(self._ledger.directory.items()):
-            instances += self._describe_instance(label, processes)
-        instances += self._describe_remaining_silent_nodes()
-        return instances
+            rows += self._describe_label(label, processes)
+        rows += self._describe_remaining_silent_nodes()
+        return rows
 
-    def _describe_instance(
-        self, label: str, processes: list[InstanceProcess]
-    ) -> Iterator[InstanceMetrics]:
-        """Yield an instance, preceded by any of its former processes that have returned."""
+    def _describe_label(
+        self, label: str, processes: list[LabelHolder]
+    ) -> Iterator[MetricRow]:
+        """Yield a label's row, preceded by those of any former holders that have returned."""
         running = [process.reporter for process in processes if not process.has_exited]
         reports = [self._reports[reporter] for reporter in running if reporter in self._reports]
         counts = self._sum_counts(label, reports)
@@ -345,22 +345,22 @@ class _InstanceCombiner:
             *returned, holder = reports
             for report in returned:
                 yield _by_node_name(report, _non_cumulative(report))
-            yield replace(_by_node_name(holder, counts | _non_cumulative(holder)), instance=label)
+            yield replace(_by_node_name(holder, counts | _non_cumulative(holder)), label=label)
             return
         current = processes[-1]
         if not current.has_exited and current.node_id in self._silent:
             member = self._silent.pop(current.node_id)
-            yield InstanceMetrics(label, current.service, counts, node=member.name)
+            yield MetricRow(label, current.service, counts, node=member.name)
         elif counts:
-            yield InstanceMetrics(label, current.service, counts)
+            yield MetricRow(label, current.service, counts)
 
     def _sum_counts(self, label: str, reports: list[MetricReport]) -> MetricSets:
-        """Return an instance's counters and histograms, over all processes that have held it."""
+        """Return a label's counters and histograms, over all processes that have held it."""
         # Other nodes may be showing newer values than this node remembers, and Prometheus would
         # take each step back for a counter reset.
         if self._request.is_scrape and not self._is_ledger_current and not reports:
             return {}
-        totals = self._ledger.counts.get(label, InstanceTotals())
+        totals = self._ledger.counts.get(label, LedgerTotals())
         for report in reports:
             totals = totals.with_report(report.reporter, cumulative(report.metrics))
         totals = totals.with_only_callees(self._callees)
@@ -378,8 +378,8 @@ class _InstanceCombiner:
             if key in self._declared_keys or metric.name not in self._declared_names
         }
 
-    def _describe_remaining_silent_nodes(self) -> Iterator[InstanceMetrics]:
-        """Yield an empty entry for each silent node that holds no instance but should be up."""
+    def _describe_remaining_silent_nodes(self) -> Iterator[MetricRow]:
+        """Yield an empty row for each silent node that holds no label but should be up."""
         former = {}
         for processes in self._ledger.directory.values():
             former.update({process.node_id: process for process in processes})
@@ -388,18 +388,18 @@ class _InstanceCombiner:
             is_dead = member.state is MemberState.DEAD
             if process is None:
                 if not (is_dead and member.is_client):
-                    yield InstanceMetrics(member.name, service="", metrics={}, node=member.name)
-            # A dead node whose instance has a new process was replaced, and one with a final report
+                    yield MetricRow(member.name, service="", metrics={}, node=member.name)
+            # A dead node whose label has a new process was replaced, and one with a final report
             # is stopping.
             elif not is_dead and not process.has_exited:
-                yield InstanceMetrics(member.name, process.service, metrics={}, node=member.name)
+                yield MetricRow(member.name, process.service, metrics={}, node=member.name)
 
 
 def _non_cumulative(report: MetricReport) -> MetricSets:
     return {key: each for key, each in report.metrics.items() if not each.is_cumulative}
 
 
-def _by_node_name(report: MetricReport, metrics: MetricSets) -> InstanceMetrics:
-    return InstanceMetrics(
+def _by_node_name(report: MetricReport, metrics: MetricSets) -> MetricRow:
+    return MetricRow(
         report.node, report.service, metrics, report.node, report.services, is_up=True
     )

@@ -4,13 +4,14 @@
     orders/0    the sum of the exited workers + the latest report of worker 7
     orders/1    the latest reports of the killed worker and of worker 8
 
-A new process reuses its group's lowest free *instance*, such as `orders/0`, and continues its
-counters. The number of series therefore depends on how many processes run concurrently, and not on
-how often they are replaced. Both kinds of record live in the ring and change by compare-and-set.
+Prometheus tells processes apart by their *instance label*, such as `orders/0`. A new process reuses
+its group's lowest free label, and continues that label's counters. The number of series therefore
+depends on how many processes run concurrently, and not on how often they are replaced. Both kinds
+of record live in the ring and change by compare-and-set.
 
 Invariants:
-- The directory gives a process exactly one instance, whichever nodes record its reports.
-- While the ring is available, a value is stored before a scrape shows it, so an instance's counters
+- The directory gives a process exactly one label, whichever nodes record its reports.
+- While the ring is available, a value is stored before a scrape shows it, so a label's counters
   don't decrease when its process is killed.
 - A process that vanished without a final report keeps its own entry, because it may only be
   partitioned. If it returns, it updates that entry and nothing is counted twice.
@@ -48,7 +49,7 @@ from microos.metrics._reports import (
 BUCKET = "microos.metrics"
 
 DIRECTORY = "directory"
-"""The directory's key. The keys of instances contain a slash."""
+"""The directory's key. The other keys are instance labels, which contain a slash."""
 
 TTL = 7 * 86400.0
 """Seconds for which the counts of a group are kept after its last process has exited."""
@@ -57,28 +58,28 @@ GOSSIP_DELAY = 30.0
 """Seconds for which a new process is presumed alive although this node hasn't heard of it."""
 
 PROCESSES_MAX = 8
-"""An instance recognizes late reports from this many exited processes, and as many vanished."""
+"""Each label recognizes late reports from this many exited processes, and as many vanished."""
 
 IDLE_GROUPS_MAX = 100
 """The number of groups without a process, beyond which new node names share one group."""
 
 ENTRIES_MAX = 3
-"""The number of processes without a final report whose counts an instance keeps apart."""
+"""The number of processes without a final report whose counts a label keeps apart."""
 
 CALLEE_TTL = 300.0
-"""Seconds for which the attempts sent to an instance are still exported after it has gone."""
+"""Seconds for which the attempts sent to a callee are still exported after it has gone."""
 
 _ATTEMPTS = "microos_attempt_duration_seconds histogram"
 
 
-class InstanceProcess(msgspec.Struct, frozen=True, array_like=True):
+class LabelHolder(msgspec.Struct, frozen=True, array_like=True):
     """One run of a node, as listed in the directory."""
 
     node_id: NodeId
     boot: BootId
     service: str
     since: float
-    """When it was given the instance, as Unix time."""
+    """When it was given the label, as Unix time."""
     has_exited: bool = False
 
     @property
@@ -86,10 +87,10 @@ class InstanceProcess(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.node_id} {self.boot}"
 
 
-InstanceDirectory = dict[str, list[InstanceProcess]]
-"""The processes of each instance, the current one last."""
+LedgerDirectory = dict[str, list[LabelHolder]]
+"""The processes of each label, the current one last."""
 
-_ProcessTest = Callable[[InstanceProcess], bool]
+_ProcessTest = Callable[[LabelHolder], bool]
 
 
 def _is_news(reported: SeriesSet, stored: SeriesSet | None) -> bool:
@@ -101,8 +102,8 @@ def _is_news(reported: SeriesSet, stored: SeriesSet | None) -> bool:
     return reported.series != stored.series
 
 
-class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
-    """The counters and histograms of an instance's processes."""
+class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
+    """The counters and histograms of a label's processes."""
 
     exited: MetricSets = {}
     """The sum of the processes that no longer have an entry, and of values that were reset."""
@@ -113,7 +114,7 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
     written: float = 0.0
     """When the record was stored, as Unix time."""
 
-    def with_report(self, reporter: str, metrics: MetricSets) -> "InstanceTotals":
+    def with_report(self, reporter: str, metrics: MetricSets) -> "LedgerTotals":
         """Return the record with a process's newer values, or itself if there are none."""
         if reporter in self.closed:
             return self  # Its final counts are in `exited`, so a late report would count twice.
@@ -133,7 +134,7 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
                 # A series that the application has removed keeps its count.
                 new_entry[key] = replace(metric, series=before.series | metric.series)
                 # If the application has reset a series, its earlier count moves to `exited`, so
-                # that the instance's total doesn't go back.
+                # that the label's total doesn't go back.
                 if lost := lost_to_reset(before, metric):
                     exited = sum_metrics([exited, {key: replace(metric, series=lost)}])
 
@@ -142,27 +143,27 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
         entries[reporter] = new_entry
         return replace(self, exited=exited, entries=entries)
 
-    def without_entry(self, reporter: str) -> "InstanceTotals":
+    def without_entry(self, reporter: str) -> "LedgerTotals":
         """Return the record with a process's entry added to `exited`."""
         entries = dict(self.entries)
         entry = entries.pop(reporter, {})
         return replace(self, exited=sum_metrics([self.exited, entry]), entries=entries)
 
-    def without_stale_entries(self) -> "InstanceTotals":
+    def without_stale_entries(self) -> "LedgerTotals":
         """Return the record with all but the `ENTRIES_MAX` newest entries added to `exited`."""
         totals = self
         for reporter in list(self.entries)[:-ENTRIES_MAX]:
             totals = totals.without_entry(reporter)
         return totals
 
-    def with_exit(self, reporter: str) -> "InstanceTotals":
+    def with_exit(self, reporter: str) -> "LedgerTotals":
         """Return the record with a process closed, so that its late reports aren't added again."""
         if reporter in self.closed:
             return self
         closed = (*self.closed[-PROCESSES_MAX:], reporter)
         return replace(self.without_entry(reporter), closed=closed)
 
-    def without_metrics(self, keys: Collection[str]) -> "InstanceTotals":
+    def without_metrics(self, keys: Collection[str]) -> "LedgerTotals":
         """Return the record without some metrics, in all of its parts."""
 
         def prune(metrics: MetricSets) -> MetricSets:
@@ -171,7 +172,7 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
         entries = {reporter: prune(metrics) for reporter, metrics in self.entries.items()}
         return replace(self, exited=prune(self.exited), entries=entries)
 
-    def with_only_callees(self, known: Collection[str]) -> "InstanceTotals":
+    def with_only_callees(self, known: Collection[str]) -> "LedgerTotals":
         """Return the record without the attempts that were sent to nodes other than `known`."""
 
         def prune(metrics: MetricSets) -> MetricSets:
@@ -194,12 +195,12 @@ class InstanceTotals(msgspec.Struct, frozen=True, array_like=True):
 class LedgerSnapshot(msgspec.Struct):
     """The whole ledger, as one node has read it."""
 
-    directory: InstanceDirectory = {}
-    counts: dict[str, InstanceTotals] = {}
+    directory: LedgerDirectory = {}
+    counts: dict[str, LedgerTotals] = {}
 
 
 class _EncodedTotals(msgspec.Struct, frozen=True, array_like=True):
-    """`InstanceTotals` as it is stored, with each part still encoded."""
+    """`LedgerTotals` as it is stored, with each part still encoded."""
 
     exited: Raw
     entries: dict[str, Raw]
@@ -207,13 +208,13 @@ class _EncodedTotals(msgspec.Struct, frozen=True, array_like=True):
     written: float
 
 
-_decode_directory: Decoder[InstanceDirectory] = Decoder(InstanceDirectory)
+_decode_directory: Decoder[LedgerDirectory] = Decoder(LedgerDirectory)
 _decode_totals: Decoder[_EncodedTotals] = Decoder(_EncodedTotals)
 _decode_part: Decoder[MetricSets] = Decoder(MetricSets)
 
 
 class _TotalsCodec:
-    """Encodes and decodes one instance's record, reusing the parts from the previous call.
+    """Encodes and decodes one label's record, reusing the parts from the previous call.
 
     A scrape reads each record twice and writes it once, but only changes the current process's
     part. Parts are matched by their bytes, so a write by another node is never overlooked.
@@ -222,7 +223,7 @@ class _TotalsCodec:
     def __init__(self) -> None:
         self._parts: list[tuple[Raw, MetricSets]] = []
 
-    def decode(self, data: bytes) -> InstanceTotals:
+    def decode(self, data: bytes) -> LedgerTotals:
         def decode_part(raw: Raw) -> tuple[Raw, MetricSets]:
             for known_raw, metrics in self._parts:
                 if known_raw == raw:
@@ -233,9 +234,9 @@ class _TotalsCodec:
         self._parts = [decode_part(raw) for raw in (record.exited, *record.entries.values())]
         exited, *parts = (metrics for _, metrics in self._parts)
         entries = dict(zip(record.entries, parts, strict=True))
-        return InstanceTotals(exited, entries, record.closed, record.written)
+        return LedgerTotals(exited, entries, record.closed, record.written)
 
-    def encode(self, counts: InstanceTotals) -> bytes:
+    def encode(self, counts: LedgerTotals) -> bytes:
         def encode_part(metrics: MetricSets) -> tuple[Raw, MetricSets]:
             for raw, known_metrics in self._parts:
                 if known_metrics is metrics:
@@ -248,18 +249,18 @@ class _TotalsCodec:
         return encode_in_order(_EncodedTotals(exited, entries, counts.closed, counts.written))
 
 
-def _directory_from(data: bytes | None) -> InstanceDirectory:
+def _directory_from(data: bytes | None) -> LedgerDirectory:
     return _decode_directory(data) if data else {}
 
 
-def group_of(instance: str) -> str:
-    return instance.rpartition("/")[0]
+def group_of(label: str) -> str:
+    return label.rpartition("/")[0]
 
 
-def instances_by_reporter(directory: InstanceDirectory) -> dict[str, str]:
+def labels_by_reporter(directory: LedgerDirectory) -> dict[str, str]:
     return {
-        process.reporter: instance
-        for instance, processes in directory.items()
+        process.reporter: label
+        for label, processes in directory.items()
         for process in processes
     }
 
@@ -273,14 +274,14 @@ def current_callees(kernel: Kernel, catalog: ServiceCatalog) -> set[str]:
             names.add(member.name)
 
     cutoff = clock.wall() - CALLEE_TTL
-    instances = [each.before for each in catalog.history if each.before and each.time > cutoff]
+    callees = [each.before for each in catalog.history if each.before and each.time > cutoff]
     for listed in catalog.snapshot.values():
-        instances += listed
-    return names | {each.name for each in instances if each.is_registered or each.cluster}
+        callees += listed
+    return names | {each.name for each in callees if each.is_registered or each.cluster}
 
 
 class MetricLedger:
-    """Reads and writes the instances, and remembers them for when the ring is unavailable."""
+    """Reads and writes the totals, and remembers them for when the ring is unavailable."""
 
     def __init__(self, kernel: Kernel, bucket: Bucket[bytes], catalog: ServiceCatalog) -> None:
         self._kernel = kernel
@@ -289,18 +290,18 @@ class MetricLedger:
         self.catalog = catalog
         self.latest = LedgerSnapshot()
         self._codecs: dict[str, _TotalsCodec] = {}
-        """One for each instance of `latest`, so a node that is never scraped retains nothing."""
+        """One for each label of `latest`, so a node that is never scraped retains nothing."""
 
     async def read(self, timeout: float) -> LedgerSnapshot:
-        """Return all instances, or raise `MicroosError`."""
+        """Return the directory and all totals, or raise `MicroosError`."""
         directory = _directory_from(await self.bucket.get(DIRECTORY, timeout=timeout))
         # Use the local variable below, because a concurrent read may replace `self._codecs`.
-        codecs = {instance: self._codecs.get(instance) or _TotalsCodec() for instance in directory}
+        codecs = {label: self._codecs.get(label) or _TotalsCodec() for label in directory}
         self._codecs = codecs
         records = await self.bucket.get_many(list(directory), timeout=timeout)
         counts = {}
-        for instance, record in records.items():
-            counts[instance] = codecs[instance].decode(record)
+        for label, record in records.items():
+            counts[label] = codecs[label].decode(record)
             await trio.lowlevel.checkpoint()
         self.latest = LedgerSnapshot(directory, counts)
         return self.latest
@@ -309,14 +310,14 @@ class MetricLedger:
         """Store one report, or raise `MicroosError`. This is idempotent."""
         data = await self.bucket.get(DIRECTORY, timeout=timeout)
         directory = await self.assign(_directory_from(data), [report], timeout)
-        await self.write(instances_by_reporter(directory)[report.reporter], [report], timeout)
+        await self.write(labels_by_reporter(directory)[report.reporter], [report], timeout)
 
     async def assign(
-        self, directory: InstanceDirectory, reports: Sequence[MetricReport], timeout: float
-    ) -> InstanceDirectory:
-        """Give an instance to each reporter that lacks one, and return the new directory."""
-        instances = instances_by_reporter(directory)
-        changes = [each for each in reports if each.is_final or each.reporter not in instances]
+        self, directory: LedgerDirectory, reports: Sequence[MetricReport], timeout: float
+    ) -> LedgerDirectory:
+        """Give a label to each reporter that lacks one, and return the new directory."""
+        labels = labels_by_reporter(directory)
+        changes = [each for each in reports if each.is_final or each.reporter not in labels]
         if not changes:
             return directory
 
@@ -328,69 +329,69 @@ class MetricLedger:
         return _decode_directory(data)
 
     def _admit(
-        self, directory: InstanceDirectory, reports: Sequence[MetricReport]
-    ) -> InstanceDirectory:
+        self, directory: LedgerDirectory, reports: Sequence[MetricReport]
+    ) -> LedgerDirectory:
         """Add the reporters to `directory` or mark them as exited, and return a pruned copy."""
         now = self._clock.wall()
         members = {member.node_id: member for member in self._kernel.members.all()}
         is_running = partial(_is_running, members=members, now=now)
 
         # Look again in this version of the directory, because another node may have admitted the
-        # process since our caller read it. A second instance would count everything twice.
-        instances = instances_by_reporter(directory)
+        # process since our caller read it. A second label would count everything twice.
+        labels = labels_by_reporter(directory)
         for report in reports:
-            if report.reporter in instances:
-                instance = instances[report.reporter]
+            if report.reporter in labels:
+                label = labels[report.reporter]
             else:
-                instance = _lowest_free_instance(directory, report, is_running)
-                former = _remembered(directory.get(instance, []))
-                current = InstanceProcess(report.node_id, report.boot, report.service, since=now)
-                directory[instance] = [*former, current]
+                label = _lowest_free_label(directory, report, is_running)
+                former = _remembered(directory.get(label, []))
+                current = LabelHolder(report.node_id, report.boot, report.service, since=now)
+                directory[label] = [*former, current]
             if report.is_final:
-                directory[instance] = _marked_as_exited(directory[instance], report.reporter)
+                directory[label] = _marked_as_exited(directory[label], report.reporter)
         return self._without_expired_groups(directory, is_running, now)
 
     def _without_expired_groups(
-        self, directory: InstanceDirectory, is_running: _ProcessTest, now: float
-    ) -> InstanceDirectory:
+        self, directory: LedgerDirectory, is_running: _ProcessTest, now: float
+    ) -> LedgerDirectory:
         in_use = set()
-        for instance, processes in directory.items():
+        for label, processes in directory.items():
             is_recent = any(is_running(each) or now < each.since + TTL for each in processes)
-            if is_recent or instance in self.latest.counts:
-                in_use.add(group_of(instance))
+            if is_recent or label in self.latest.counts:
+                in_use.add(group_of(label))
         return {
-            instance: processes
-            for instance, processes in directory.items()
-            if group_of(instance) in in_use
+            label: processes
+            for label, processes in directory.items()
+            if group_of(label) in in_use
         }
 
     async def write(
-        self, instance: str, reports: Collection[MetricReport], timeout: float
-    ) -> InstanceTotals:
-        """Add reports to an instance's totals, renew their TTL, and return the stored record."""
+        self, label: str, reports: Collection[MetricReport], timeout: float
+    ) -> LedgerTotals:
+        """Add reports to a label's totals, renew their TTL, and return the stored record."""
         # The ledger only keeps counters and histograms, the latter at a lower resolution.
         reduced_reports = [
             replace(report, metrics=downscale(cumulative(report.metrics), STORED_FACTOR))
             for report in reports
         ]
         callees = current_callees(self._kernel, self.catalog)
-        codec = self._codecs.get(instance) or _TotalsCodec()
-        last_attempt = InstanceTotals()
+        codec = self._codecs.get(label) or _TotalsCodec()
+        last_attempt = LedgerTotals()
 
         def change(data: bytes) -> bytes:
             # This runs again after each conflict, so the last attempt is the one that succeeded.
             nonlocal last_attempt
-            stored = codec.decode(data) if data else InstanceTotals()
+            stored = codec.decode(data) if data else LedgerTotals()
             updated = _with_reports(stored, reduced_reports)
             # Without these two limits, the record would grow as processes come and go.
             trimmed = updated.without_stale_entries().with_only_callees(callees)
             last_attempt = replace(trimmed, written=self._clock.wall())
             return self._encode_within_limit(last_attempt, codec)
 
-        await self.bucket.update(instance, change, initial=b"", ttl=TTL, timeout=timeout)
+        await self.bucket.update(label, change, initial=b"", ttl=TTL, timeout=timeout)
         return last_attempt
 
-    def _encode_within_limit(self, counts: InstanceTotals, codec: _TotalsCodec) -> bytes:
+    def _encode_within_limit(self, counts: LedgerTotals, codec: _TotalsCodec) -> bytes:
         """Encode a record, dropping the largest metrics if it doesn't fit in a value."""
         while True:
             data = codec.encode(counts)
@@ -408,39 +409,39 @@ class MetricLedger:
         snapshot.directory = await self.assign(snapshot.directory, reports, timeout)
         due = self._due_writes(snapshot, reports)
 
-        async def write(instance: str) -> None:
+        async def write(label: str) -> None:
             with suppress(MicroosError):  # A failed write remains in `due`.
-                snapshot.counts[instance] = await self.write(instance, due[instance], timeout)
-                del due[instance]
+                snapshot.counts[label] = await self.write(label, due[label], timeout)
+                del due[label]
 
         async with trio.open_nursery() as nursery:
-            for instance in list(due):
-                nursery.start_soon(write, instance)
+            for label in list(due):
+                nursery.start_soon(write, label)
                 await trio.lowlevel.checkpoint()
         return not due
 
     def _due_writes(
         self, snapshot: LedgerSnapshot, reports: Sequence[MetricReport]
     ) -> dict[str, list[MetricReport]]:
-        """Return the instances to write, each with the reports that have new values for it."""
-        instances = instances_by_reporter(snapshot.directory)
+        """Return the labels to write, each with the reports that have new values for it."""
+        labels = labels_by_reporter(snapshot.directory)
         due: dict[str, list[MetricReport]] = {}
-        # While a group runs, even its vacant instances are rewritten daily, to renew their TTL.
-        running_groups = {group_of(instances[report.reporter]) for report in reports}
+        # While a group runs, even its vacant labels are rewritten daily, to renew their TTL.
+        running_groups = {group_of(labels[report.reporter]) for report in reports}
         now = self._clock.wall()
-        for instance, counts in snapshot.counts.items():
-            if group_of(instance) in running_groups and now > counts.written + TTL / 7:
-                due[instance] = []
+        for label, counts in snapshot.counts.items():
+            if group_of(label) in running_groups and now > counts.written + TTL / 7:
+                due[label] = []
         for report in reports:
-            instance = instances[report.reporter]
-            counts = snapshot.counts.get(instance, InstanceTotals())
+            label = labels[report.reporter]
+            counts = snapshot.counts.get(label, LedgerTotals())
             metrics = downscale(cumulative(report.metrics), STORED_FACTOR)
             if counts.with_report(report.reporter, metrics) is not counts:
-                due.setdefault(instance, []).append(replace(report, metrics=metrics))
+                due.setdefault(label, []).append(replace(report, metrics=metrics))
         return due
 
 
-def _with_reports(totals: InstanceTotals, reports: Sequence[MetricReport]) -> InstanceTotals:
+def _with_reports(totals: LedgerTotals, reports: Sequence[MetricReport]) -> LedgerTotals:
     """Return a record with the reports' values, and with each final report's process closed."""
     for report in reports:
         totals = totals.with_report(report.reporter, report.metrics)
@@ -450,10 +451,10 @@ def _with_reports(totals: InstanceTotals, reports: Sequence[MetricReport]) -> In
     return totals
 
 
-def _lowest_free_instance(
-    directory: InstanceDirectory, report: MetricReport, is_running: _ProcessTest
+def _lowest_free_label(
+    directory: LedgerDirectory, report: MetricReport, is_running: _ProcessTest
 ) -> str:
-    """Return the first instance in the reporter's group on which no other node is running."""
+    """Return the first label in the reporter's group that no other running node holds."""
     group = report.group
     # Jobs that are named after their pod would otherwise add a group with every run.
     is_new_name = not report.services and f"{group}/0" not in directory
@@ -461,22 +462,22 @@ def _lowest_free_instance(
         group = OVERFLOW
     number = 0
     while True:
-        instance = f"{group}/{number}"
-        others = [each for each in directory.get(instance, []) if each.node_id != report.node_id]
+        label = f"{group}/{number}"
+        others = [each for each in directory.get(label, []) if each.node_id != report.node_id]
         if not any(map(is_running, others)):
-            return instance
+            return label
         number += 1
 
 
-def _idle_groups(directory: InstanceDirectory, is_running: _ProcessTest) -> set[str]:
-    idle = {group_of(instance) for instance in directory}
-    for instance, processes in directory.items():
+def _idle_groups(directory: LedgerDirectory, is_running: _ProcessTest) -> set[str]:
+    idle = {group_of(label) for label in directory}
+    for label, processes in directory.items():
         if any(map(is_running, processes)):
-            idle.discard(group_of(instance))
+            idle.discard(group_of(label))
     return idle
 
 
-def _largest_metrics(counts: InstanceTotals, excess: int) -> set[str]:
+def _largest_metrics(counts: LedgerTotals, excess: int) -> set[str]:
     """Return the keys of the largest metrics, which together take at least `excess` bytes."""
     sizes = []
     for part in (counts.exited, *counts.entries.values()):
@@ -490,20 +491,20 @@ def _largest_metrics(counts: InstanceTotals, excess: int) -> set[str]:
     return keys
 
 
-def _marked_as_exited(processes: Sequence[InstanceProcess], reporter: str) -> list[InstanceProcess]:
-    """Return an instance's processes, with the one that `reporter` identifies marked as exited."""
+def _marked_as_exited(processes: Sequence[LabelHolder], reporter: str) -> list[LabelHolder]:
+    """Return a label's processes, with the one that `reporter` identifies marked as exited."""
     return [
         replace(each, has_exited=True) if each.reporter == reporter else each for each in processes
     ]
 
 
-def _remembered(processes: Sequence[InstanceProcess]) -> list[InstanceProcess]:
+def _remembered(processes: Sequence[LabelHolder]) -> list[LabelHolder]:
     """Trim the former processes. Recycled ones must not displace one that may still return."""
     vanished = [each for each in processes if not each.has_exited][-PROCESSES_MAX:]
     return [each for each in processes if each in vanished or each in processes[-PROCESSES_MAX:]]
 
 
-def _is_running(process: InstanceProcess, members: dict[NodeId, GossipMember], now: float) -> bool:
+def _is_running(process: LabelHolder, members: dict[NodeId, GossipMember], now: float) -> bool:
     """Return whether a process may still be running, as far as this node knows."""
     member = members.get(process.node_id)
     if process.has_exited:

@@ -184,7 +184,7 @@ class Metrics(Handle):
         if not kernel.members.staying():
             return  # The last node has no ring left to store them in.
         if not self._reporter.has_reported and not self._activity():
-            return  # An idle node that never reported holds no instance.
+            return  # An idle node that never reported holds no instance label.
         deadline = self._clock.now() + FINAL_TIMEOUT
         with kernel.quorum_check.until_cluster_gone(), self._clock.timeout_at(deadline):
             if await self._reporter.checkpoint(is_final=True):
@@ -304,7 +304,7 @@ class Metrics(Handle):
 
 def _check_query(name: str, labels: dict[str, str], report: ClusterReport) -> None:
     """Raise `ValueError` if the sum would be meaningless, or 0 only because of a typo."""
-    metrics = [metric for instance in report.instances for metric in instance.metrics.values()]
+    metrics = [metric for row in report.rows for metric in row.metrics.values()]
     if not metrics:
         raise ValueError(
             f"metric {name!r} was not found on any node; use node.metrics.collect() to list "

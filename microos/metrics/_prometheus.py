@@ -85,7 +85,7 @@ def _to_series_set(family: MetricFamily) -> SeriesSet:
 
 
 def _has_ambiguous_type(name: str, metrics: list[SeriesSet], all_names: Container[str]) -> bool:
-    """Return whether no single type describes the `metrics` that instances report as `name`."""
+    """Return whether no single type describes the `metrics` that processes report as `name`."""
     kind = metrics[0].kind
     if any(metric.kind != kind for metric in metrics):
         return True
@@ -95,8 +95,8 @@ def _has_ambiguous_type(name: str, metrics: list[SeriesSet], all_names: Containe
 
 
 def render_cluster(report: ClusterReport) -> str:
-    """Render the metrics of every instance, and those of the cluster, in the plain format."""
-    # The format requires the samples of a metric to be adjacent, whichever instance they are from.
+    """Render the metrics of every row, and those of the cluster, in the plain format."""
+    # The format requires the samples of a metric to be adjacent, whichever row they are from.
     by_name: dict[str, list[tuple[SeriesSet, Labels]]] = {}
     for metric, target in _metrics_with_targets(report):
         by_name.setdefault(_family_name(metric, is_openmetrics=False), []).append((metric, target))
@@ -113,7 +113,7 @@ def render_cluster(report: ClusterReport) -> str:
 
 def _samples_of_all_targets(parts: list[tuple[SeriesSet, Labels]]) -> list[str]:
     """Return the text of one metric's series, given each target's part of it and its labels."""
-    # Most instances have the same series, so render their labels only once. A label is renamed if
+    # Most rows have the same series, so render their labels only once. A label is renamed if
     # it collides with a target's, so only targets with the same label names can share a cache.
     caches: dict[tuple[str, ...], dict[SeriesKey, str]] = {}
     lines: list[str] = []
@@ -126,26 +126,26 @@ def _samples_of_all_targets(parts: list[tuple[SeriesSet, Labels]]) -> list[str]:
 
 def _metrics_with_targets(report: ClusterReport) -> list[tuple[SeriesSet, Labels]]:
     """Return each metric in a report, with the labels that identify where it comes from."""
-    parts: list[tuple[SeriesSet, Labels]] = [(each, ()) for each in _instance_states(report)]
+    parts: list[tuple[SeriesSet, Labels]] = [(each, ()) for each in _row_states(report)]
     # With an `instance` label, every target of a job writes these to the same series.
     parts += [(each, (("instance", "cluster"),)) for each in report.cluster.values()]
-    # An instance must not shadow the cluster's metrics, but it does have collectors of its own.
+    # A process must not shadow the cluster's metrics, but it does have collectors of its own.
     reserved = {metric.name for metric, _ in parts} - {"microos_collector_up"}
-    for instance in report.instances:
-        target = (("instance", instance.instance), ("service", instance.service))
-        metrics = instance.metrics.values()
+    for row in report.rows:
+        target = (("instance", row.label), ("service", row.service))
+        metrics = row.metrics.values()
         parts += [(each, target) for each in metrics if _valid_name(each.name) not in reserved]
     return parts
 
 
-def _instance_states(report: ClusterReport) -> Iterator[SeriesSet]:
-    """Yield the metrics that say which node holds each instance, and whether it responded."""
+def _row_states(report: ClusterReport) -> Iterator[SeriesSet]:
+    """Yield the metrics that say which node holds each label, and whether it responded."""
     up: dict[SeriesKey, SeriesValue] = {}
     info: dict[SeriesKey, SeriesValue] = {}
-    for each in report.instances:
+    for each in report.rows:
         if not each.node:
             continue
-        labels = (("instance", each.instance), ("service", each.service))
+        labels = (("instance", each.label), ("service", each.service))
         up[series_key("", labels)] = float(each.is_up)
         if each.is_up:
             details = (("node", each.node), ("services", ",".join(each.services)))

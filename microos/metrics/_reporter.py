@@ -41,7 +41,7 @@ from microos.metrics._process import (
 from microos.metrics._reports import (
     STORED_FACTOR,
     ClusterReport,
-    InstanceMetrics,
+    MetricRow,
     MetricReport,
     MetricRequest,
     MetricSets,
@@ -89,13 +89,13 @@ def _without_idle_links(metrics: MetricSets) -> MetricSets:
     return pruned
 
 
-def _simulation_metrics(request: MetricRequest) -> InstanceMetrics:
-    """Return the metrics of the process in which simulated nodes run, as an instance of its own.
+def _simulation_metrics(request: MetricRequest) -> MetricRow:
+    """Return the metrics of the process in which simulated nodes run, as a row of its own.
 
     They are in no node's report, because the process's state must not influence the messages.
     """
     metrics = request.select(from_families(registry.collect(has_sources=False)))
-    return InstanceMetrics("simulation", service="", metrics=metrics)
+    return MetricRow("simulation", service="", metrics=metrics)
 
 
 class MetricReporter:
@@ -281,7 +281,7 @@ class MetricReporter:
 
         is_simulated = not isinstance(self._clock, SystemClock)
         if is_simulated:
-            report.instances.append(_simulation_metrics(request))
+            report.rows.append(_simulation_metrics(request))
         return report
 
     def _note_prometheus_scrape(self, *, is_recorded: bool) -> None:

@@ -100,14 +100,14 @@ class MetricReport(msgspec.Struct, frozen=True, array_like=True):
         return self.services[0] if self.services else ""
 
 
-class InstanceMetrics(msgspec.Struct, frozen=True, array_like=True):
-    """The metrics of an instance, including the counts of its former processes."""
+class MetricRow(msgspec.Struct, frozen=True, array_like=True):
+    """The metrics under one instance label, including the counts of its former holders."""
 
-    instance: str
+    label: str
     service: str
     metrics: MetricSets
     node: str = ""
-    """The node that holds the instance, or an empty string if none does."""
+    """The node that holds the label, or an empty string if none does."""
     services: tuple[str, ...] = ()
     is_up: bool = False
     """Whether that node responded."""
@@ -116,7 +116,7 @@ class InstanceMetrics(msgspec.Struct, frozen=True, array_like=True):
 class ClusterReport(msgspec.Struct, frozen=True, array_like=True):
     """The metrics of the whole cluster."""
 
-    instances: list[InstanceMetrics]
+    rows: list[MetricRow]
     missing: tuple[str, ...]
     has_ledger: bool
     """Whether the counts of exited processes could be read."""
@@ -124,9 +124,9 @@ class ClusterReport(msgspec.Struct, frozen=True, array_like=True):
     """The metrics that describe the cluster rather than a process."""
 
     def series(self) -> Iterator[tuple[SeriesKey, SeriesValue]]:
-        """Yield every series of every instance."""
-        for instance in self.instances:
-            for each in instance.metrics.values():
+        """Yield every series of every row."""
+        for row in self.rows:
+            for each in row.metrics.values():
                 yield from each.series.items()
 
 

@@ -34,7 +34,7 @@ from microos.raft.entry import (
     decode_command,
     decode_configuration,
 )
-from microos.raft.lineage import TENURES_MAX, Tenure
+from microos.raft.lineage import LEADER_PERIODS_MAX, LeaderPeriod
 from microos.raft.sessions import (
     CheckpointSession,
     CloseSessions,
@@ -101,7 +101,7 @@ class _SystemState(msgspec.Struct, frozen=True, array_like=True):
     configuration: Configuration
     sessions: tuple[SessionSnapshot, ...]
     cluster_version: int
-    tenures: tuple[Tenure, ...] = ()
+    leader_periods: tuple[LeaderPeriod, ...] = ()
 
 
 _decode_chunk: Decoder[_SnapshotChunk] = Decoder(_SnapshotChunk)
@@ -137,8 +137,8 @@ class CompositeStateMachine:
         """The last applied configuration."""
         self.cluster_version = 1
         """The current cluster version; see `sessions.CLUSTER_VERSION`."""
-        self.tenures: tuple[Tenure, ...] = ()
-        """The most recent leaders' tenures, oldest first, which identify this history."""
+        self.leader_periods: tuple[LeaderPeriod, ...] = ()
+        """The most recent leader periods, oldest first, which identify this history."""
 
     def begin(self, mark: SnapshotMark) -> None:
         """Advance the empty state to `mark`, the initial snapshot of a new cluster."""
@@ -189,10 +189,10 @@ class CompositeStateMachine:
         if entry.kind == EntryKind.CONFIGURATION:
             self.configuration = decode_configuration(entry.data)
         elif entry.kind == EntryKind.EMPTY:
-            # Each leader begins its tenure with a no-op entry, which holds its boot ID.
+            # Each leader begins its period with a no-op entry, which holds its boot ID.
             boot = int.from_bytes(entry.data[:8])
-            tenure = Tenure(entry.index, boot)
-            self.tenures = (*self.tenures, tenure)[-TENURES_MAX:]
+            period = LeaderPeriod(entry.index, boot)
+            self.leader_periods = (*self.leader_periods, period)[-LEADER_PERIODS_MAX:]
 
     def _apply_once(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
@@ -320,7 +320,7 @@ class CompositeStateMachine:
             configuration=self.configuration,
             sessions=self._sessions.snapshot(hides_results=hides_results),
             cluster_version=self.cluster_version,
-            tenures=self.tenures,
+            leader_periods=self.leader_periods,
         )
         chunk_iterators = [_encode_chunks(SYSTEM, SYSTEM_VERSION, [encode(system)])]
 
@@ -372,7 +372,7 @@ class CompositeStateMachine:
         self.time = system.time
         self.configuration = system.configuration
         self.cluster_version = system.cluster_version
-        self.tenures = system.tenures
+        self.leader_periods = system.leader_periods
 
     def check_snapshot(self, mark: SnapshotMark, chunks: Iterable[bytes]) -> None:
         """Check that a snapshot from another node can be restored on this node. Cost: O(state).

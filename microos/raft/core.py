@@ -155,7 +155,7 @@ class Raft:
             grant_after: No votes are granted before this time, except in a leadership transfer.
                 After a restart, pass `now` plus half the election timeout, because the member may
                 have acknowledged a leader just before it restarted.
-            boot: This process's random boot ID, which marks its tenures (see `lineage.py`).
+            boot: This process's random boot ID, which marks its leader periods (see `lineage.py`).
         """
         assert settings.heartbeat_interval <= settings.election_timeout_max / 8
         # The state machines must have loaded the snapshot, and the log must continue from there.

@@ -71,7 +71,7 @@ class Leadership:
         earlier leader (Ongaro, raft-dev, 10 July 2015).
 
         Args:
-            boot: This process's boot ID, with which the entry marks the tenure (see `lineage.py`).
+            boot: This process's boot ID, which identifies the leader period (see `lineage.py`).
         """
         self.pending_change_index = self._append(EntryKind.EMPTY, [boot.to_bytes(8)], now).last
 

@@ -8,8 +8,8 @@ the same indexes with different entries:
     current     1 ──── A ──── 40 ── C ─────────────────── 300
 
 Each leader therefore puts its process's random boot ID into its first entry, and the replicated
-state lists these *tenures*. Two replicas have the same entries up to an index if that index belongs
-to the same tenure in both.
+state records where each *leader period*, the run of entries from one leader, begins. Two replicas
+have the same entries up to an index if that index belongs to the same period in both.
 
 Source: PostgreSQL's timeline history, and the replication IDs of Redis's PSYNC.
 """
@@ -18,31 +18,31 @@ import msgspec
 
 from microos._base.types import Index
 
-TENURES_MAX = 256
-"""The number of tenures that the replicated state remembers."""
+LEADER_PERIODS_MAX = 256
+"""The number of leader periods that the replicated state remembers."""
 
 
-class Tenure(msgspec.Struct, frozen=True, array_like=True):
-    """The entries that one leader appended, which end where the next tenure begins."""
+class LeaderPeriod(msgspec.Struct, frozen=True, array_like=True):
+    """The entries that one leader appended, which end where the next period begins."""
 
     first: Index
     boot: int
     """The boot ID of the leader's process."""
 
 
-def tenure_at(tenures: tuple[Tenure, ...], index: Index) -> Tenure | None:
-    """Return the tenure that an index belongs to, or None if it precedes all that are known."""
-    for tenure in reversed(tenures):
-        if tenure.first <= index:
-            return tenure
+def leader_period_at(periods: tuple[LeaderPeriod, ...], index: Index) -> LeaderPeriod | None:
+    """Return the period that an index belongs to, or None if it precedes all that are known."""
+    for period in reversed(periods):
+        if period.first <= index:
+            return period
     return None
 
 
-def first_replaced(tenures: tuple[Tenure, ...], abandoned: Tenure | None) -> Index:
-    """Return the index at which a history forks from one whose last tenure was `abandoned`.
+def first_replaced(periods: tuple[LeaderPeriod, ...], abandoned: LeaderPeriod | None) -> Index:
+    """Return the index at which a history forks from one whose last period was `abandoned`.
 
-    If the fork precedes that tenure, the result assumes that the latest leader made it.
+    If the fork precedes that period, the result assumes that the latest leader made it.
     """
-    if abandoned in tenures[:-1]:
-        return tenures[tenures.index(abandoned) + 1].first
-    return tenures[-1].first if tenures else Index(1)
+    if abandoned in periods[:-1]:
+        return periods[periods.index(abandoned) + 1].first
+    return periods[-1].first if periods else Index(1)

@@ -334,7 +334,7 @@ class SessionTable:
         events = []
         for session in command.ended:
             info = self._infos.get(session)
-            # A node can only vouch for the exit of its own processes.
+            # A node can only confirm the exit of its own processes.
             if info is not None and info.node_id == command.node_id:
                 events.append(self._end(session))
         return tuple(events)

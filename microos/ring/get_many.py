@@ -91,8 +91,8 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
 
             if route.is_owner:
                 # We have the entry, and another owner confirms its version.
-                witness = self._choose(others)
-                self._assignments[witness].head_only.append(index)
+                confirmer = self._choose(others)
+                self._assignments[confirmer].head_only.append(index)
             elif quorum == 1:
                 # One owner sends the entry. Nobody has to confirm it, so any version will do.
                 source = self._choose(others)
@@ -102,8 +102,8 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
                 # One owner sends the entry, and another one confirms its version.
                 source = self._choose(others)
                 self._assignments[source].full.append(index)
-                witness = self._choose(others, exclude=source)
-                self._assignments[witness].head_only.append(index)
+                confirmer = self._choose(others, exclude=source)
+                self._assignments[confirmer].head_only.append(index)
 
     def _choose(
         self, owners: tuple[ReplicaOwner, ...], exclude: ReplicaOwner | None = None

@@ -234,10 +234,10 @@ class CallDispatcher:
             return result
         return result.decode(contract)
 
-    async def relay(
+    async def call_for_peering(
         self, contract: EncodedContract, body: bytes, timeout: float, metadata: dict[str, str]
     ) -> tuple[bytes, Mapping[str, str]]:
-        """Make another cluster's call. See `Routing.relay`."""
+        """Make another cluster's call. See `Routing.call_for_peering`."""
         now = self._scheduler.now()
         shared = self._shared
         name = contract.name
@@ -249,7 +249,7 @@ class CallDispatcher:
             contract, service, name, (), now + timeout, span, None, token, contract.flags, metadata
         )
         call._selector = OWN_CLUSTER
-        call._is_relayed = True
+        call._is_peering = True
         # The other cluster may have sent a repeatable call elsewhere too, like a hedge.
         call._was_hedged = bool(contract.idempotent)
         # It has also chosen the deadline, and mustn't be able to open our circuits with that.
@@ -527,7 +527,7 @@ class CallDispatcher:
 
     def _must_restore(self, call: OutgoingCall, error: MicroosError) -> bool:
         # What a gateway passes on must not depend on the classes that its process happens to have.
-        is_for_application = self.has_middleware or not (call._flags & JSON or call._is_relayed)
+        is_for_application = self.has_middleware or not (call._flags & JSON or call._is_peering)
         return is_for_application and has_application_errors(error)
 
     def _stream(self, encoded: EncodedCall, attempt: RoutedAttempt) -> Awaitable[ResponseFrame]:

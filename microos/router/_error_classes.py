@@ -8,9 +8,9 @@ encoded attributes. The caller looks those names up among the application's subc
 error is rebuilt without calling `__init__`, whose signature is unknown.
 
 `except` only goes by inheritance. If no single class covers all matches and the callee's built-in
-class, the caller therefore raises a *blend*, which inherits from them all. If nothing matches, it
-raises the built-in class. Either way the error keeps what was received, so that forwarding it loses
-nothing.
+class, the caller therefore raises a combined class, which inherits from them all. If nothing
+matches, it raises the built-in class. Either way the error keeps what was received, so that
+forwarding it loses nothing.
 
 `capture` and `restore` run application code, such as validators, so they must be called in the
 application's thread.
@@ -201,7 +201,7 @@ def _serialize(error: MicroosError) -> ErrorSubclass:
                 plain = MASK if was_masked else _show(_codec(kind, name), value, field)
                 shown[name] = msgspec.json.encode(plain)
     # If a stub has chosen among namesakes, a caller that imports our handler gets that choice too.
-    path = original.path if _is_blend(kind) else _path(kind)
+    path = original.path if _is_combined(kind) else _path(kind)
     return msgspec.structs.replace(
         original,
         fields=fields,
@@ -312,7 +312,7 @@ def _restore(
 def class_paths(error: MicroosError) -> list[str]:
     """Return where the application defines the classes that catch an error."""
     classes = filter(_is_application_class, type(error).__mro__)
-    return [_path(kind) for kind in classes if not _is_blend(kind)]
+    return [_path(kind) for kind in classes if not _is_combined(kind)]
 
 
 def classes_at(paths: Sequence[str]) -> list[type[MicroosError]]:
@@ -329,7 +329,7 @@ def _application_classes() -> list[type[MicroosError]]:
     """Return the error classes that the application has defined, with later siblings first."""
     classes = {}
     for kind in filter(_is_application_class, _subclasses(MicroosError)):
-        if not _is_blend(kind):
+        if not _is_combined(kind):
             # `dataclass(slots=True)` replaces its class with a copy, and the original lingers.
             classes[vars(kind).get("__dataclass_params__", kind)] = kind
     return list(reversed(classes.values()))
@@ -364,7 +364,7 @@ def _covering_class(classes: tuple[type[MicroosError], ...]) -> type[MicroosErro
         if issubclass(covering, other):
             continue
         try:
-            covering = other if issubclass(other, covering) else _blend(covering, other)
+            covering = other if issubclass(other, covering) else _combine(covering, other)
         except Exception as error:  # For example, both have `__slots__`.
             logger.warning(
                 "%r will not catch remote errors that are raised as %r (%s); choose the class "
@@ -376,27 +376,27 @@ def _covering_class(classes: tuple[type[MicroosError], ...]) -> type[MicroosErro
     return covering
 
 
-def _blend(first: type[MicroosError], second: type[MicroosError]) -> type[MicroosError]:
+def _combine(first: type[MicroosError], second: type[MicroosError]) -> type[MicroosError]:
     for existing in first.__subclasses__():
-        if _is_blend(existing) and existing.__bases__ == (first, second):
+        if _is_combined(existing) and existing.__bases__ == (first, second):
             return existing
     # The second class's methods may rely on fields that the error doesn't have.
     inherited = ("__module__", "__str__", "__repr__", "__eq__", "__hash__")
     namespace = {name: getattr(first, name) for name in inherited}
-    namespace["_blended"] = True
+    namespace["_is_combined"] = True
     namespace["_declared_name"] = error_name(first)
-    namespace["__reduce__"] = _reduce_blend
+    namespace["__reduce__"] = _reduce_combined
     return type(first.__name__, (first, second), namespace)
 
 
-def _is_blend(kind: type) -> bool:
-    return "_blended" in vars(kind)
+def _is_combined(kind: type) -> bool:
+    return "_is_combined" in vars(kind)
 
 
-def _reduce_blend(error: MicroosError) -> tuple[object, ...]:
-    """Describe an error by its blend's bases, because `pickle` can't find the blend by name."""
+def _reduce_combined(error: MicroosError) -> tuple[object, ...]:
+    """Describe an error by its bases, because `pickle` can't find a combined class by name."""
     bases = [base for base in type(error).__mro__ if issubclass(base, MicroosError)]
-    classes = tuple(base for base in bases if not _is_blend(base))
+    classes = tuple(base for base in bases if not _is_combined(base))
     return _new_error, (classes, error.args), _state_of(error)
 
 

@@ -161,7 +161,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The seconds that an attempt must be given before a timeout counts against its instance."""
     _latest_attempt: Any = None
     """The latest `RoutedAttempt`."""
-    _is_relayed: bool = False
+    _is_peering: bool = False
     """Whether the call comes from another cluster."""
     _split_entry: str | None = None
     """The call's encoded tags (`_tags.py`), or None to pass on the trace's baggage unchanged."""

@@ -183,7 +183,7 @@ class Routing:
             path.parts[self] = dispatcher
         return dispatcher.call(*call)
 
-    def relay(
+    def call_for_peering(
         self, contract: EncodedContract, body: bytes, timeout: float, metadata: dict[str, str]
     ) -> Coroutine[Any, Any, tuple[bytes, Mapping[str, str]]]:
         """Pass another cluster's call to one of our own instances, in the node's thread.
@@ -191,10 +191,10 @@ class Routing:
         The result is the response's body and metadata. This process's middleware doesn't apply,
         because it might lend the call the application's credentials.
         """
-        return self._relay_dispatcher.relay(contract, body, timeout, metadata)
+        return self._peering_dispatcher.call_for_peering(contract, body, timeout, metadata)
 
     @cached_property
-    def _relay_dispatcher(self) -> CallDispatcher:
+    def _peering_dispatcher(self) -> CallDispatcher:
         return CallDispatcher(self._shared, self._kernel.calls, (), run_inline)
 
     def begin_call(

@@ -2,8 +2,8 @@
 
 Four rules narrow down the candidates, busy or not, so a task may wait beside a free worker:
 
-1. Understanding: not a worker that has declined the task, nor its twins while other code runs
-   or may be restarting.
+1. Understanding: not a worker that has declined the task. Workers with the same signature are
+   skipped too, as long as one with another signature runs or may be restarting.
 2. Rank: only the best `Standing.rank` that is left.
 3. Failures: a worker that fails clearly more than another gets only a trial task now and then.
    If it fails only some more, each failure occupies its slot for longer than a success would.

@@ -326,10 +326,10 @@ class TaskRouting(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 _NO_ROUTING = TaskRouting()
 
-Lane = tuple[bool, Declines]
+Subqueue = tuple[bool, Declines]
 """Whether a task is isolated, and who has declined it.
 
-A function has a queue for each lane, so that tasks which wait for particular workers don't hold up
+A function has several subqueues, so that tasks which wait for particular workers don't hold up
 the others.
 """
 
@@ -476,7 +476,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
         return self.state == "cancelled" and not self.compensations and self.compensates is None
 
     @property
-    def lane(self) -> Lane:
+    def subqueue(self) -> Subqueue:
         return self.is_isolated, self.routing.declines
 
     @property

@@ -124,9 +124,9 @@ A plain deadline would also run while the right worker is merely busy, and one t
 each new worker would never pass where workers are recycled.
 """
 
-LANES_MAX = 64
-LANE_WAIT = 5.0
-"""An assignment visits every lane, so a task that needs one too many waits this many seconds."""
+SUBQUEUES_MAX = 64
+SUBQUEUE_WAIT = 5.0
+"""Seconds that a task waits if it needs one subqueue too many. An assignment visits them all."""
 
 
 class TasksChanged(msgspec.Struct, frozen=True):
@@ -624,8 +624,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         return self.workers.holds_less_urgent(session, name, priority_of(entry), self.uptime)
 
     def _head_of_queue(self, name: str) -> bytes | None:
-        lanes = self.tasks.queues.get(name)
-        return min(queue[0] for queue in lanes.values()) if lanes else None
+        subqueues = self.tasks.queues.get(name)
+        return min(queue[0] for queue in subqueues.values()) if subqueues else None
 
     def _assign_ahead(self) -> None:
         """Give a worker two more tasks for each quick one, from those that no free worker took.
@@ -685,9 +685,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if not any(self.workers.has_capacity(*offer, is_isolated=False) for offer in offers):
             return False  # This is the usual case with a backlog, so don't decode any task.
 
-        # Isolated tasks go first, and otherwise the lanes merge into one order.
-        lanes = self.tasks.queues.get(name, {})
-        heads = [(not is_isolated, queue[0]) for (is_isolated, _), queue in lanes.items()]
+        # Isolated tasks go first, and otherwise the subqueues merge into one order.
+        subqueues = self.tasks.queues.get(name, {})
+        heads = [(not is_isolated, queue[0]) for (is_isolated, _), queue in subqueues.items()]
         placement = self._placement(name)
         for _, entry in sorted(heads):
             key = key_of(entry)
@@ -936,12 +936,12 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             task.data = b""
 
     def _requeue(self, task: TaskRecord) -> None:
-        """Mark a task as queued, in its old place, unless that would open too many lanes."""
-        lanes = self.tasks.queues.get(task.name, {})
+        """Mark a task as queued, in its old place, unless that would open too many subqueues."""
+        subqueues = self.tasks.queues.get(task.name, {})
         was_declined = bool(task.routing.declines.fingerprints)
-        if was_declined and task.lane not in lanes and len(lanes) >= LANES_MAX:
+        if was_declined and task.subqueue not in subqueues and len(subqueues) >= SUBQUEUES_MAX:
             task.state = "retrying"
-            task.due = min(self._wall_time + LANE_WAIT, TIME_MAX - 1.0)
+            task.due = min(self._wall_time + SUBQUEUE_WAIT, TIME_MAX - 1.0)
         else:
             task.state = "queued"
 

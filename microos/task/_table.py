@@ -27,7 +27,7 @@ from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._record import (
     FINISHED,
     WAITING,
-    Lane,
+    Subqueue,
     Number,
     TaskRecord,
     decode_task,
@@ -153,8 +153,8 @@ class TaskTable:
         self.counts: Counter[tuple[str, str]] = Counter()
         """The number of tasks by function and state, and the others in `TaskCounts`."""
 
-        self.queues: dict[str, dict[Lane, Index]] = {}
-        """The queued tasks by function and lane, next to run first."""
+        self.queues: dict[str, dict[Subqueue, Index]] = {}
+        """The queued tasks by function and subqueue, next to run first."""
         self.changed_queues: set[str] = set()
         """The functions whose queues the current command has changed."""
         self.under_review: Index = SortedList()
@@ -354,9 +354,9 @@ class TaskTable:
         self._account(key, task, _cost(key, task, data), 1)
         if task.state == "queued":
             self.changed_queues.add(task.name)
-            lanes = self.queues.setdefault(task.name, {})
-            if task.lane not in lanes:
-                lanes[task.lane] = SortedList()
+            subqueues = self.queues.setdefault(task.name, {})
+            if task.subqueue not in subqueues:
+                subqueues[task.subqueue] = SortedList()
         for index, entry in self._entries(key, task):
             index.add(entry)
 
@@ -366,10 +366,10 @@ class TaskTable:
             index.remove(entry)
         if task.state == "queued":
             self.changed_queues.add(task.name)
-            lanes = self.queues[task.name]
-            if not lanes[task.lane]:
-                del lanes[task.lane]
-            if not lanes:
+            subqueues = self.queues[task.name]
+            if not subqueues[task.subqueue]:
+                del subqueues[task.subqueue]
+            if not subqueues:
                 del self.queues[task.name]
 
     def _account(self, key: str, task: TaskRecord, size: int, count: int) -> None:
@@ -408,7 +408,7 @@ class TaskTable:
         """Yield the indexes in which an unfinished task belongs, each with its entry."""
         if task.state == "queued":
             rank = limits.TASK_PRIORITY_MAX - task.priority
-            queue = self.queues[task.name][task.lane]
+            queue = self.queues[task.name][task.subqueue]
             yield queue, _entry(key, task, task.runnable_since, rank)
         elif task.state in ("scheduled", "retrying"):
             index = self.delayed_events if is_event_key(key) else self.delayed_tasks

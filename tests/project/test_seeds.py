@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 # conftest.py implements the option, and the planted bugs remember the seeds that found them.
-EXEMPT = ("tests/conftest.py", "sim/canaries.py", "sim/canary_scenarios.py")
+EXEMPT = ("tests/conftest.py", "sim/planted_bugs.py", "sim/planted_bug_scenarios.py")
 
 
 TAKE_A_SEED_FIRST = ("Simulation", "run_seed", "Fleet", "Model", "Walk")

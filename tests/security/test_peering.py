@@ -108,13 +108,13 @@ def test_a_credential_reaches_only_what_is_exported(policy: Any, seed: int) -> N
         with pytest.raises(microos.UnauthorizedError, match="another cluster"):
             await nodes[0].auth.accounts.authenticate(name, secret)
         access = features_of(nodes[0]).kernel.access
-        relay_token = f"peering:{nodes[0].id}:eu"
-        assert access.authority.cached_identity(relay_token)
-        assert (await access.identify(relay_token))[0] is None
+        peering_token = f"peering:{nodes[0].id}:eu"
+        assert access.authority.cached_identity(peering_token)
+        assert (await access.identify(peering_token))[0] is None
         from_another_node = TokenRecipient("another node", "rate.quote")
-        assert (await access.identify(relay_token, from_another_node))[0] is None
+        assert (await access.identify(peering_token, from_another_node))[0] is None
         with pytest.raises(microos.UnauthorizedError):
-            await nodes[0].auth.verify(relay_token)
+            await nodes[0].auth.verify(peering_token)
 
         await nodes.ask(0, "account.disable", token=admin, name="eu")
         assert await outcome("rate.quote") == "401 UnauthorizedError"

@@ -83,13 +83,13 @@ BURST = 10
 """The burst size of the token bucket that limits retained traces to `trace.rate` per second."""
 
 OVERDRAFT = 30
-"""The number of tokens that traces of an unfamiliar kind may borrow from that bucket."""
+"""The number of tokens that traces of a new kind may borrow from that bucket."""
 
-FAMILIAR_FOR = 60.0
-"""Seconds for which a kind of trace counts as familiar after one has been retained."""
+RECENT_FOR = 60.0
+"""Seconds for which a kind of trace counts as recent after one has been retained."""
 
 EXAMPLES_MAX = 3
-"""The number of slow, shed or timed-out traces per span name to retain within `FAMILIAR_FOR`."""
+"""The number of slow, shed or timed-out traces per span name to retain within `RECENT_FOR`."""
 
 BUFFERED_HEADERS_MAX = 600
 """Longer propagated headers are released when a request ends, to bound the buffer's memory."""
@@ -482,7 +482,7 @@ class _RetentionBucket:
         earned = (now - self._refilled_at) * self._rate
         self._tokens = min(BURST, self._tokens + earned)
         self._refilled_at = now
-        if now > self._examples_since + FAMILIAR_FOR:
+        if now > self._examples_since + RECENT_FOR:
             self._examples = Counter()
             self._examples_since = now
 
@@ -491,12 +491,12 @@ class _RetentionBucket:
     ) -> bool:
         """Take a token for the trace of `span`, or return False if too few are left."""
         is_example = not (span.trace.is_sampled or span.trace.is_notable)
-        if is_example and self._examples[span.name] >= EXAMPLES_MAX and self.is_familiar(kind, now):
+        if is_example and self._examples[span.name] >= EXAMPLES_MAX and self.is_recent(kind, now):
             return False
 
         if is_sample:
             needed = 1.0 + BURST / 2
-        elif self.is_familiar(kind, now) or not self._rate:
+        elif self.is_recent(kind, now) or not self._rate:
             needed = 1.0
         elif span.is_failure:
             needed = 1.0 - OVERDRAFT
@@ -510,11 +510,11 @@ class _RetentionBucket:
             self._examples[span.name] += 1
         return True
 
-    def is_familiar(self, kind: tuple[str, ...], now: float) -> bool:
-        return now - self._retained_at.get(kind, -inf) <= FAMILIAR_FOR
+    def is_recent(self, kind: tuple[str, ...], now: float) -> bool:
+        return now - self._retained_at.get(kind, -inf) <= RECENT_FOR
 
-    def mark_familiar(self, kind: tuple[str, ...], now: float) -> None:
-        """Keep traces of this kind from overdrawing the bucket for `FAMILIAR_FOR` seconds."""
+    def mark_recent(self, kind: tuple[str, ...], now: float) -> None:
+        """Keep traces of this kind from overdrawing the bucket for `RECENT_FOR` seconds."""
         if len(self._retained_at) >= limits.TRACES_WAITING:
             self._retained_at = {}  # Bound the memory, at the price of some more overdrafts.
         self._retained_at[kind] = now
@@ -570,7 +570,7 @@ class SpanRecorder:
         self.dropped = 0
         """The number of traces that were dropped because of the rate limit or a full queue."""
         self.is_cpu_short = False
-        """Whether to drop slow and failed traces of a familiar kind. Storing one costs more than
+        """Whether to drop slow and failed traces of a recent kind. Storing one costs more than
         most requests, and without enough CPU time, every request is slow.
         """
         self._bucket = _RetentionBucket(rate, now())
@@ -741,7 +741,7 @@ class SpanRecorder:
             return
 
         if not is_sample:
-            self._bucket.mark_familiar(kind, now)
+            self._bucket.mark_recent(kind, now)
 
     def _admit_trace(
         self, span: RecordedSpan, kind: tuple[str, ...], now: float, *, is_sample: bool
@@ -750,7 +750,7 @@ class SpanRecorder:
         self._bucket.refill(now)
         if len(self.retained) >= limits.TRACES_WAITING:
             return False
-        if self.is_cpu_short and not is_sample and self._bucket.is_familiar(kind, now):
+        if self.is_cpu_short and not is_sample and self._bucket.is_recent(kind, now):
             return False
         return self._bucket.take(span, kind, now, is_sample=is_sample)
 

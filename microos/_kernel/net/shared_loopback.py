@@ -1,16 +1,16 @@
 """Gives the containers that share a data directory one loopback network.
 
 Each container has a loopback interface of its own. A process that binds a loopback port therefore
-also binds its *twin*, a Unix socket in the directory, which the other containers use instead:
+also binds its *alias*, a Unix socket in the directory, which the other containers use instead:
 
     DATA_DIR/ports/PROTOCOL_HOST:PORT_CONTAINER_RANDOM.sock
 
 Nothing above this module can tell the difference, so gossip, calls and authentication work as they
 do within a container, whose own processes keep using TCP and UDP.
 
-A port is in use if another container has a live twin of it. A process publishes its twin before it
-looks for others, so of two that race, at least one sees the other. Names are never reused, so
-anyone may remove a twin whose process has died.
+A port is in use if another container has a live alias of it. A process publishes its alias before
+it looks for others, so of two that race, at least one sees the other. Names are never reused, so
+anyone may remove an alias whose process has died.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class SharedLoopback:
     """The real network, in which loopback addresses also lead to a directory's other containers.
 
     Args:
-        on_unshared: Told why a port has no twin. It still works within this container.
+        on_unshared: Told why a port has no alias. It still works within this container.
     """
 
     def __init__(self, data_dir: Path, on_unshared: Callable[[OSError], None]) -> None:
@@ -62,20 +62,20 @@ class SharedLoopback:
         self._on_unshared = on_unshared
         self._container = sha256(platform.network_id().encode()).hexdigest()[:12]
         self._is_shared = False
-        """Whether this process has published a twin, and so knows the directory to be private."""
+        """Whether this process has published an alias, and so knows the directory to be private."""
         self._system = SystemNetwork()
         self.has_spare_descriptors = self._system.has_spare_descriptors
         self.resolve = self._system.resolve
 
     async def listen(self, address: Address) -> StreamListener:
         listener = await self._system.listen(address)
-        twin = self._claim("tcp", listener)
-        return listener if twin is None else _TwinnedListener(listener, twin)
+        alias = self._claim("tcp", listener)
+        return listener if alias is None else _AliasedListener(listener, alias)
 
     async def udp(self, address: Address) -> UdpSocket:
         udp = await self._system.udp(address)
-        twin = self._claim("udp", udp)
-        return udp if twin is None else _TwinnedUdp(udp, twin, lambda: self._elsewhere("udp"))
+        alias = self._claim("udp", udp)
+        return udp if alias is None else _AliasedUdp(udp, alias, lambda: self._elsewhere("udp"))
 
     async def dial(self, to: Address) -> ByteStream:
         await trio.lowlevel.checkpoint()
@@ -84,8 +84,8 @@ class SharedLoopback:
                 return SystemStream(_connect(path, socket.SOCK_STREAM), to)
         return await self._system.dial(to)
 
-    def _claim(self, protocol: str, bound: StreamListener | UdpSocket) -> _Twin | None:
-        """Publish the twin of a socket, or return None if it needs none or can't have one.
+    def _claim(self, protocol: str, bound: StreamListener | UdpSocket) -> _PortAlias | None:
+        """Publish the alias of a socket, or return None if it needs none or can't have one.
 
         Raises:
             OSError: With EADDRINUSE if another container has the port. `bound` is then closed.
@@ -97,20 +97,20 @@ class SharedLoopback:
         kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
         try:
             self._prepare_directory()
-            twin = _Twin(self._directory / name, kind)
+            alias = _PortAlias(self._directory / name, kind)
         except OSError as error:
             self._on_unshared(error)
             return None
         self._is_shared = True
 
         if str(address) in self._elsewhere(protocol):
-            twin.close()
+            alias.close()
             bound.close()
             raise OSError(errno.EADDRINUSE, f"another container is using {address}")
-        return twin
+        return alias
 
     def _prepare_directory(self) -> None:
-        """Create the directory for this user alone, and remove the twins of dead processes."""
+        """Create the directory for this user alone, and remove the aliases of dead processes."""
         directory = self._directory
         directory.mkdir(mode=0o700, exist_ok=True)
         if not is_private(directory):
@@ -122,18 +122,18 @@ class SharedLoopback:
                 path.unlink(missing_ok=True)
 
     def _elsewhere(self, protocol: str) -> dict[str, Path]:
-        """Return the twins that other containers have published, by address."""
-        twins = {}
+        """Return the aliases that other containers have published, by address."""
+        aliases = {}
         with suppress(OSError):  # Without the directory, only this container can be reached.
             for name in os.listdir(self._directory):
                 match name.split("_"):
                     case [its_protocol, address, container, _]:
                         if its_protocol == protocol and container != self._container:
-                            twins[address] = self._directory / name
-        return twins
+                            aliases[address] = self._directory / name
+        return aliases
 
 
-class _Twin:
+class _PortAlias:
     """A bound Unix socket and its file."""
 
     def __init__(self, path: Path, kind: socket.SocketKind) -> None:
@@ -158,47 +158,47 @@ class _Twin:
             close_socket(self.socket)
 
 
-class _TwinnedListener:
-    """Accepts the connections of a TCP port and of its twin."""
+class _AliasedListener:
+    """Accepts the connections of a TCP port and of its alias."""
 
-    def __init__(self, listener: StreamListener, twin: _Twin) -> None:
+    def __init__(self, listener: StreamListener, alias: _PortAlias) -> None:
         self.address = listener.address
         self._listener = listener
-        self._twin = twin
-        self._twin_listener = SystemListener(twin.socket)
+        self._alias = alias
+        self._alias_listener = SystemListener(alias.socket)
         self._accepted: list[ByteStream] = []
 
     async def accept(self) -> ByteStream:
-        await _wait_for_any(self._accepted, self._listener.accept, self._accept_from_twin)
+        await _wait_for_any(self._accepted, self._listener.accept, self._accept_from_alias)
         return self._accepted.pop(0)
 
-    async def _accept_from_twin(self) -> ByteStream:
-        stream = await self._twin_listener.accept()
+    async def _accept_from_alias(self) -> ByteStream:
+        stream = await self._alias_listener.accept()
         stream.peer = Address(self.address.host, 0)  # `LOCAL` would spare it the authentication.
         return stream
 
     def close(self) -> None:
-        self._twin.close()
+        self._alias.close()
         self._listener.close()
         while self._accepted:
             self._accepted.pop().abort()
 
 
-class _TwinnedUdp:
-    """A UDP socket and its twin, whose datagrams start with their source address and a NUL."""
+class _AliasedUdp:
+    """A UDP socket and its alias, whose datagrams start with their source address and a NUL."""
 
     def __init__(
-        self, udp: SystemUdp, twin: _Twin, elsewhere: Callable[[], dict[str, Path]]
+        self, udp: SystemUdp, alias: _PortAlias, elsewhere: Callable[[], dict[str, Path]]
     ) -> None:
         self.address = udp.address
         self._udp = udp
-        self._twin = twin
+        self._alias = alias
         self._elsewhere = elsewhere
         self._either = selectors.DefaultSelector()
         """Readable when either socket is. A task for each would cost as much as gossip itself."""
         close_in_children(self._either, selectors.DefaultSelector.close)
         self._either.register(udp, selectors.EVENT_READ)
-        self._either.register(twin.socket, selectors.EVENT_READ)
+        self._either.register(alias.socket, selectors.EVENT_READ)
         others = elsewhere()
         self._is_alone = not others
         """Whether no other container is known, so that sending needn't read the directory."""
@@ -206,7 +206,7 @@ class _TwinnedUdp:
             _send(path, GREETING)
 
     def send(self, data: bytes, to: Address) -> None:
-        if not self._is_alone and self._twin.socket.fileno() >= 0:
+        if not self._is_alone and self._alias.socket.fileno() >= 0:
             others = self._elsewhere()
             self._is_alone = not others
             path = others.get(str(to))
@@ -217,15 +217,15 @@ class _TwinnedUdp:
     async def receive(self) -> list[tuple[bytes, Address]]:
         while self._udp.fileno() >= 0:
             await trio.lowlevel.wait_readable(self._either)
-            if datagrams := self._udp.drain() + self._drain_twin():
+            if datagrams := self._udp.drain() + self._drain_alias():
                 return datagrams
         raise trio.ClosedResourceError("the socket was closed")
 
-    def _drain_twin(self) -> list[tuple[bytes, Address]]:
+    def _drain_alias(self) -> list[tuple[bytes, Address]]:
         datagrams = []
         for _attempt in range(DATAGRAMS_PER_WAKE):
             try:
-                datagram = self._twin.socket.recv(limits.DATAGRAM_MAX + limits.KIB)
+                datagram = self._alias.socket.recv(limits.DATAGRAM_MAX + limits.KIB)
             except OSError:
                 break  # The socket is empty or closed.
             self._is_alone = False
@@ -238,7 +238,7 @@ class _TwinnedUdp:
         if self._udp.fileno() >= 0 and trio.lowlevel.in_trio_run():
             trio.lowlevel.notify_closing(self._either)
         self._either.close()
-        self._twin.close()
+        self._alias.close()
         self._udp.close()
 
 
@@ -271,7 +271,7 @@ def _new_socket(kind: socket.SocketKind) -> socket.socket:
 
 
 def _connect(path: Path, kind: socket.SocketKind) -> socket.socket:
-    """Connect to a twin. Unlike with TCP, this succeeds or fails immediately."""
+    """Connect to an alias. Unlike with TCP, this succeeds or fails immediately."""
     with ExitStack() as on_failure, platform.socket_path(path) as reachable:
         sock = on_failure.enter_context(_new_socket(kind))
         sock.connect(reachable)
@@ -280,7 +280,7 @@ def _connect(path: Path, kind: socket.SocketKind) -> socket.socket:
 
 
 def _send(path: Path, datagram: bytes) -> bool:
-    """Send a datagram to a twin, and return whether it was delivered."""
+    """Send a datagram to an alias, and return whether it was delivered."""
     # Unread datagrams count against the sender's buffer, so on a shared socket, one paused process
     # could block those for all others.
     with suppress(OSError), _connect(path, socket.SOCK_DGRAM) as sock:

@@ -42,7 +42,7 @@ class Destination:
 
     It is empty if the client should look for a local node, and None if it needs no such node.
     """
-    witnesses: tuple[str, ...] = ()
+    nodes_to_check: tuple[str, ...] = ()
     """The nodes that `node` names beside the seeds, which must belong to the same cluster."""
     is_stray: Callable[[], bool] = lambda: False
     """Returns whether this is a script in a cluster that no application has ever served."""
@@ -72,8 +72,8 @@ def find_cluster(settings: Settings, *, has_services: bool, is_daemon: bool) -> 
         if is_meant_as_member and not settings.client:
             return Destination(settings)  # Such a member ignores `node`.
         # `node` must not contradict them, so its nodes are later asked which cluster they are in.
-        witnesses = tuple(node for node in nodes if node not in settings.seeds)
-        return Destination(settings, witnesses=witnesses)
+        nodes_to_check = tuple(node for node in nodes if node not in settings.seeds)
+        return Destination(settings, nodes_to_check=nodes_to_check)
 
     # A client joins what `node` names, or else the node in its data directory. The environment
     # comes last, because explicit settings take precedence over it.

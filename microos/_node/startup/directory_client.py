@@ -28,7 +28,7 @@ from microos.settings import Settings
 TIMEOUT = 10.0
 """Seconds to wait for a node that is known to be running, which allows for a new agent."""
 
-WITNESS_TIMEOUT = 1.0
+CLUSTER_CHECK_TIMEOUT = 1.0
 """Seconds to wait for a node that the client doesn't depend on."""
 
 FOLLOW_INTERVAL = 0.5
@@ -113,16 +113,16 @@ async def _follow(kernel: Kernel, find: Callable[[], tuple[list[str], Path | Non
             current = latest
 
 
-async def check_witnesses(witnesses: Sequence[str], kernel: Kernel) -> None:
+async def check_same_cluster(nodes_to_check: Sequence[str], kernel: Kernel) -> None:
     """Raise `SettingsError` if MICROOS_NODE and the seeds lead to different clusters.
 
-    A witness that doesn't respond contradicts nothing, and mustn't make the seeds less available.
+    A node that doesn't respond contradicts nothing, and mustn't make the seeds less available.
     """
     settings = kernel.settings
     cluster_id = kernel.local.cluster_id.hex()
     if not cluster_id:
         return
-    for node in witnesses:
+    for node in nodes_to_check:
         their_id = await trio.to_thread.run_sync(
             _cluster_of, node, settings, abandon_on_cancel=True
         )
@@ -139,7 +139,7 @@ def _cluster_of(node: str, settings: Settings) -> str | None:
     """Return the ID of a node's cluster, or None if the node doesn't respond."""
     try:
         with ControlClient(
-            node, cluster=settings.cluster, timeout=WITNESS_TIMEOUT, secret=settings.secret
+            node, cluster=settings.cluster, timeout=CLUSTER_CHECK_TIMEOUT, secret=settings.secret
         ) as control:
             return str(control.call("status")["cluster"])
     except MicroosError:

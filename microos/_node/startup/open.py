@@ -217,10 +217,11 @@ async def _open(  # det: closed by its own `async with`
 
         plan, seeds = await find_local_node(plan, destination.nodes or ())
         plan = _with_seeds(plan, seeds, was_networked=was_networked)
-    elif destination.witnesses:
-        from microos._node.startup.directory_client import check_witnesses
+    elif destination.nodes_to_check:
+        from microos._node.startup.directory_client import check_same_cluster
 
-        plan = dataclasses.replace(plan, on_joined=partial(check_witnesses, destination.witnesses))
+        check = partial(check_same_cluster, destination.nodes_to_check)
+        plan = dataclasses.replace(plan, on_joined=check)
 
     settings = plan.settings
     async with AsyncExitStack() as stack:

@@ -24,11 +24,11 @@ def assign_partitions(
     vacancies: list[ConsumerId] = []
     for rule, quota in _quotas(consumers, len(current)).items():
         pool = [consumer for consumer, standing in consumers.items() if standing.group == rule]
-        keepers = _choose_keepers(current, pool, quota)
-        assigned |= keepers
+        staying = _choose_staying(current, pool, quota)
+        assigned |= staying
 
-        loads = Counter(keepers.values())
-        for _ in range(quota - len(keepers)):
+        loads = Counter(staying.values())
+        for _ in range(quota - len(staying)):
             least_loaded = min(pool, key=loads.__getitem__)
             vacancies.append(least_loaded)
             loads[least_loaded] += 1
@@ -52,21 +52,21 @@ def _quotas(consumers: Mapping[ConsumerId, Standing], partitions: int) -> dict[s
     return quotas
 
 
-def _choose_keepers(
+def _choose_staying(
     current: Sequence[ConsumerId | None], pool: list[ConsumerId], quota: int
 ) -> dict[int, ConsumerId]:
     """Return the partitions of a pool that needn't move, by number, with their consumers."""
     # Each consumer gets `share` partitions. The remainder are extras, at most one for each.
     share, extras_left = divmod(quota, len(pool))
     loads = dict.fromkeys(pool, 0)
-    keepers = {}
+    staying = {}
     for number, consumer in enumerate(current):
         if consumer is None or consumer not in loads:
             continue
         takes_extra = loads[consumer] == share and extras_left > 0
         if loads[consumer] < share or takes_extra:
-            keepers[number] = consumer
+            staying[number] = consumer
             loads[consumer] += 1
         if takes_extra:
             extras_left -= 1
-    return keepers
+    return staying

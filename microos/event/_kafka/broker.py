@@ -53,10 +53,10 @@ class KafkaBroker:
                 "digits, periods, hyphens and underscores, and doesn't start with an underscore"
             )
 
-    def consumer(self, twin: GroupConsumer) -> GroupConsumer:
-        for pattern in filter(is_broker_topic, twin.declared.patterns):
+    def consumer(self, log_consumer: GroupConsumer) -> GroupConsumer:
+        for pattern in filter(is_broker_topic, log_consumer.declared.patterns):
             self.check_topic(pattern.replace("*", "x"))
-        return KafkaConsumer(twin, self._cluster)
+        return KafkaConsumer(log_consumer, self._cluster)
 
     async def search(
         self, event_filter: EventFilter, count: int, *, reverse: bool = False

@@ -13,13 +13,13 @@ Group membership is a lease that each successful commit renews, because librdkaf
 its heartbeats. If Kafka evicts this consumer, or no commit succeeds within the session timeout, the
 handlers are cancelled and the consumer rejoins.
 
-The handler also has an ordinary `GroupConsumer`, its *twin*. That one registers the group with the
-cluster, and delivers whatever is in the cluster's own log: platform events, dead letters, and
-events from before the move to Kafka. Failing events are reported to the same state machine, so that
-operators list, retry and skip them in the usual way.
+The handler also has an ordinary `GroupConsumer`, its *log consumer*. That one registers the group
+with the cluster, and delivers whatever is in the cluster's own log: platform events, dead letters,
+and events from before the move to Kafka. Failing events are reported to the same state machine, so
+that operators list, retry and skip them in the usual way.
 
 Kafka divides partitions evenly among a group's members, so a consumer stays out of Kafka's group
-for as long as the cluster passes over its twin.
+for as long as the cluster passes over its log consumer.
 """
 
 from __future__ import annotations
@@ -117,10 +117,10 @@ class _MembershipLostError(Exception):
 class KafkaConsumer(GroupConsumer):
     """Runs a durable handler on the events in Kafka."""
 
-    def __init__(self, twin: GroupConsumer, cluster: KafkaCluster) -> None:
-        super().__init__(twin._groups, twin.declared, twin._subscriber)
+    def __init__(self, log_consumer: GroupConsumer, cluster: KafkaCluster) -> None:
+        super().__init__(log_consumer._groups, log_consumer.declared, log_consumer._subscriber)
         self.cluster = cluster
-        self._twin = twin
+        self._log_consumer = log_consumer
         self._patterns = [each for each in self.declared.patterns if is_broker_topic(each)]
         self._errors: dict[int, FailedAttempt] = {}
         """The errors that await the next commit, by position."""
@@ -132,10 +132,10 @@ class KafkaConsumer(GroupConsumer):
         """Do nothing, because Kafka's events don't depend on this node's disk."""
 
     def _count_success(self) -> None:
-        self._twin._count_success()
+        self._log_consumer._count_success()
 
     def _count_failure(self, key: int) -> None:
-        self._twin._count_failure(key)
+        self._log_consumer._count_failure(key)
 
     def node_cores(self) -> list[PushedConsumerCore]:
         """Return the cores of all of this node's Kafka consumers, which share its memory."""
@@ -143,17 +143,17 @@ class KafkaConsumer(GroupConsumer):
         return [core for core in cores if isinstance(core, PushedConsumerCore)]
 
     async def _open_session(self) -> NodeSession:
-        await self._twin.has_joined.wait()
+        await self._log_consumer.has_joined.wait()
         # The cluster decides who may use the group's name, and who is fit to consume.
-        while self._twin.session is None or self._twin.is_passed_over:
-            self.has_joined.set()  # The twin has either joined, or reported its rejection.
+        while self._log_consumer.session is None or self._log_consumer.is_passed_over:
+            self.has_joined.set()  # The log consumer has either joined, or reported its rejection.
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         try:
             for topic in self._patterns:
                 if "*" not in topic:
                     await self.cluster.run(self.cluster.create, topic)
         except UnavailableError:
-            # The twin has fixed the group's start, so the node can get ready without Kafka.
+            # The log consumer has fixed the group's start, so the node can get ready without Kafka.
             self.has_joined.set()
             raise
         # This session is only a local lease on the partitions, which the cluster knows nothing of.
@@ -167,9 +167,9 @@ class KafkaConsumer(GroupConsumer):
         declared = self.declared
         self._require_read()
         self._errors = {}
-        self._must_rejoin = self._twin.is_passed_over
+        self._must_rejoin = self._log_consumer.is_passed_over
         group = self._groups.state_machine.groups.get(declared.group)
-        if group is None or self._twin.session is None:
+        if group is None or self._log_consumer.session is None:
             raise UnavailableError("the consumer has left its group")
 
         core = PushedConsumerCore(
@@ -182,8 +182,8 @@ class KafkaConsumer(GroupConsumer):
         # takes, so no event that is published from now on can be missed.
         self.has_joined.set()
 
-        # The twin's lease also covers a hung event loop.
-        unregister = self._twin.session.on_lost(partial(session.end, "expired"))
+        # The log consumer's lease also covers a hung event loop.
+        unregister = self._log_consumer.session.on_lost(partial(session.end, "expired"))
         has_stopped = trio.Event()
         try:
             poller = await self._poll_and_dispatch(core, session, has_stopped, since=group.since)
@@ -232,7 +232,7 @@ class KafkaConsumer(GroupConsumer):
             has_changed = not self._is_up_to_date
             if has_changed:
                 self._is_up_to_date = True
-                if self._twin.is_passed_over:
+                if self._log_consumer.is_passed_over:
                     self._must_rejoin = True
                 failures = self._groups.state_machine.failures.get(self.declared.group)
                 if failures is not None:

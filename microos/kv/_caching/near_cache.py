@@ -4,10 +4,10 @@
                             ▲ leases                                         │ new key
     node's thread   revalidate ◀─ headers ─ change streams (`_memory/watches.py`) ◀─┘
 
-A hit is a quorum read whose responses arrived ahead of time. An owner *vouches* for a cached entry
-if the header that it last reported is that entry's, and for as long as its stream's lease lasts. An
-entry is served only while a quorum of its owners vouch for it. An acknowledged write has reached at
-least one of them, which then either reports the write or lets its lease run out.
+An entry is served only while a quorum of its owners confirm it. An owner does so if the header that
+it last reported is that entry's, and its stream's lease hasn't expired. A stale entry therefore
+can't linger: an acknowledged write has reached at least one of those owners, which then either
+reports the write or lets its lease run out.
 
 Invariants:
 
@@ -57,7 +57,7 @@ class NearRecord:
         self.expires = -inf
         """When the value's TTL ends, according to `Clock.timer`, or -inf for a reservation."""
         self.leases: tuple[StreamLease, ...] = ()
-        """The leases of the owners that vouch for the entry, or none if they aren't a quorum."""
+        """The leases of the owners that confirm the entry, or none if they aren't a quorum."""
         self.quorum = 1
         self.size = RECORD_OVERHEAD + len(name)
 
@@ -186,7 +186,7 @@ class NearCache:
         record.set_entry(entry, started)
         with shared_state.lock:
             # A local write that ended during the read has removed the token. The entry may predate
-            # that write, and so may the owners' last reports, which would then vouch for it. Any
+            # that write, and so may the owners' last reports, which would then confirm it. Any
             # other record under this name comes from another read, so it doesn't count.
             is_reserved = self._records.get(name) is token
             # Replacing a record with an equal one would only discard its leases.
@@ -264,7 +264,7 @@ class NearCache:
         self.revalidate(changed)
 
     def revalidate(self, names: Iterable[bytes]) -> None:
-        """Determine which owners vouch for these keys, after their reports have changed."""
+        """Determine which owners confirm these keys, after their reports have changed."""
         replica_sets = self._kernel.ring.current()[0].replica_sets
         with shared_state.lock:
             for name in names:
@@ -276,7 +276,7 @@ class NearCache:
     def _revalidate_record(
         self, name: bytes, record: NearRecord, replica_sets: Sequence[Sequence[ReplicaOwner]]
     ) -> None:
-        """Give a record the leases that vouch for it, or drop it. The caller holds the lock."""
+        """Give a record the leases that confirm it, or drop it. The caller holds the lock."""
         key = self._watches.key(name)
         if any(map(record.is_superseded_by, key.heads.values())):
             self._remove(name, "invalidated")

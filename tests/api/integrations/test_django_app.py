@@ -347,12 +347,12 @@ def test_a_process_that_also_imports_starlette_has_one_node(name: str, site: Sit
 
 
 LAZY = "import microos.blocking\nnode = microos.blocking.lazy()\n"
-TWIN = "import microos\ntwin = microos.Service('orders')\n"
+DUPLICATE = "import microos\nduplicate = microos.Service('orders')\n"
 
 
 def test_mistakes_fail_the_system_check_and_the_startup(site: Site) -> None:
     site.variables["OPTIONS"] = '{"DATADIR": "data", "RPC": {"TIMEOUT": "soon"}}'
-    site.write({"orders/services.py": LAZY + TWIN})
+    site.write({"orders/services.py": LAZY + DUPLICATE})
 
     for output in (
         site.run("python -m django check", status=1),

@@ -110,9 +110,9 @@ def test_a_running_version_gives_the_contract_of_its_code(
             assert schema("zoo", "--version", "0") == (0, zoo_text())
             assert "endpoints" not in json.loads(schema("zoo", "--version", "2")[1])
             assert "only 0, 2" in schema("zoo", "--version", "3")[1]
-            twin = microos.Service("zoo")
-            with microos.blocking.open(twin, settings=settings, seeds=[node.address], client=True):
-                eventually(lambda: len(node.discovery.instances("zoo")) == 3, "the twin is known")
+            third = microos.Service("zoo")
+            with microos.blocking.open(third, settings=settings, seeds=[node.address], client=True):
+                eventually(lambda: len(node.discovery.instances("zoo")) == 3, "the third is known")
                 assert "different contracts" in schema("zoo", "--version", "0")[1]
         assert "no instance of farm" in schema("farm")[1]
 

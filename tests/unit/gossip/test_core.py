@@ -349,9 +349,9 @@ def test_join_is_answered_with_the_full_table() -> None:
 
 def test_join_with_a_name_in_use_is_rejected() -> None:
     node = core_with("a")
-    twin = AliveUpdate(NodeId("x"), BootId(9), Incarnation(5), "a", "10.0.0.2", 9, {}, 0, 0, b"")
+    rival = AliveUpdate(NodeId("x"), BootId(9), Incarnation(5), "a", "10.0.0.2", 9, {}, 0, 0, b"")
 
-    node.receive(PushPull(0, True, True, [twin]), sender("x", boot=9, link=True), 0.1)
+    node.receive(PushPull(0, True, True, [rival]), sender("x", boot=9, link=True), 0.1)
 
     effects = node.take()
     assert (NodeId("x"), JoinRejection("name", "10.0.0.2", ord("a"))) in effects.streams

@@ -259,7 +259,7 @@ def test_totals_survive_a_reset_and_a_change_of_type() -> None:
     run_cluster(scenario, 4, first=3, services=services)
 
 
-def test_a_frozen_worker_is_recognized_however_often_its_instance_is_recycled(
+def test_a_frozen_worker_is_recognized_however_often_its_label_is_recycled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_ledger, "PROCESSES_MAX", 1)

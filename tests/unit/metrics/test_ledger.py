@@ -61,15 +61,15 @@ def record(ledger: MetricLedger, *reports: MetricReport) -> None:
         trio.run(ledger.record, each, TIMEOUT)
 
 
-def orders_by_instance(ledger: MetricLedger) -> dict[str, object]:
+def orders_by_label(ledger: MetricLedger) -> dict[str, object]:
     orders: dict[str, object] = {}
-    for instance, totals in trio.run(ledger.read, TIMEOUT).counts.items():
+    for label, totals in trio.run(ledger.read, TIMEOUT).counts.items():
         (metric,) = sum_metrics([totals.exited, *totals.entries.values()]).values()
-        orders[instance] = metric.series[ORDERS]
+        orders[label] = metric.series[ORDERS]
     return orders
 
 
-def test_a_node_with_a_stale_directory_does_not_assign_a_second_instance(
+def test_a_node_with_a_stale_directory_does_not_assign_a_second_label(
     ledger: MetricLedger,
 ) -> None:
     record(ledger, report("a", 1.0), report("b", 2.0), report("a", 1.0, is_final=True))
@@ -86,10 +86,10 @@ def test_a_vanished_process_that_returns_is_counted_once(ledger: MetricLedger, c
 
     record(ledger, report("b", 2.0), report("a", 7.0))
 
-    assert orders_by_instance(ledger) == {"shop/0": 9.0}
+    assert orders_by_label(ledger) == {"shop/0": 9.0}
 
 
 def test_a_report_that_arrives_after_the_final_one_is_ignored(ledger: MetricLedger) -> None:
     record(ledger, report("a", 5.0, is_final=True), report("a", 4.0))
 
-    assert orders_by_instance(ledger) == {"shop/0": 5.0}
+    assert orders_by_label(ledger) == {"shop/0": 5.0}

@@ -20,7 +20,7 @@ from microos.metrics._prometheus import (
 )
 from microos.metrics._reports import (
     ClusterReport,
-    InstanceMetrics,
+    MetricRow,
     SeriesSet,
     from_families,
 )
@@ -94,7 +94,7 @@ def test_the_format_follows_content_negotiation() -> None:
 
 def disagreeing_processes() -> str:
     """Render processes that disagree about types and labels, and use reserved label names."""
-    instances = []
+    rows = []
     for number, (kind, labels) in enumerate(
         [(Gauge, ["service", "exported_service"]), (Histogram, ["instance", "job"]), (Counter, [])]
     ):
@@ -102,11 +102,11 @@ def disagreeing_processes() -> str:
         kind("depth", ODD, labels, registry=registry).labels(*[ODD] * len(labels))
         Gauge("microos_instance_up", "Forged.", registry=registry)
         metrics = from_families(registry.collect())
-        instances.append(InstanceMetrics(f"shop/{number}", "shop", metrics, "n", is_up=True))
+        rows.append(MetricRow(f"shop/{number}", "shop", metrics, "n", is_up=True))
     series: Any = {(" x", (("1 a", ODD), ("1 a", ""), ("__name__", "up"))): 1.0}
     faulty = SeriesSet('0"\n', "gauge", "Faulty.", series, is_cumulative=False)
-    instances.append(InstanceMetrics("client/0", "", {faulty.key: faulty}))
-    return render_cluster(ClusterReport(instances, (), has_ledger=True))
+    rows.append(MetricRow("client/0", "", {faulty.key: faulty}))
+    return render_cluster(ClusterReport(rows, (), has_ledger=True))
 
 
 def test_processes_that_disagree_do_not_break_the_exposition() -> None:
@@ -130,10 +130,10 @@ def test_processes_that_disagree_do_not_break_the_exposition() -> None:
     assert labels["_0___x"].keys() == {"_1_a", "exported__1_a", "exported___name__", "instance"}
 
 
-def test_an_instance_cannot_shadow_a_metric_of_the_cluster() -> None:
+def test_a_process_cannot_shadow_a_metric_of_the_cluster() -> None:
     metric = SeriesSet("microos.instance.up", "gauge", "Up.", {("", ()): 0.0}, is_cumulative=False)
-    instance = InstanceMetrics("client/0", "", {metric.key: metric})
+    row = MetricRow("client/0", "", {metric.key: metric})
 
-    text = render_cluster(ClusterReport([instance], (), has_ledger=True))
+    text = render_cluster(ClusterReport([row], (), has_ledger=True))
 
     assert "client/0" not in text

@@ -1,7 +1,7 @@
 """The ledger reuses decoded parts of a record, but never instead of what is actually stored."""
 
 from microos._base.codec import encode_in_order
-from microos.metrics._ledger import InstanceTotals, _TotalsCodec
+from microos.metrics._ledger import LedgerTotals, _TotalsCodec
 from microos.metrics._reports import MetricSets, SeriesSet
 
 
@@ -13,7 +13,7 @@ def orders(count: float) -> MetricSets:
 def test_only_the_parts_that_another_node_has_changed_are_decoded_again() -> None:
     codec, ours = (
         _TotalsCodec(),
-        InstanceTotals(orders(5.0), {"worker": orders(1.0)}, ("old",), 7.0),
+        LedgerTotals(orders(5.0), {"worker": orders(1.0)}, ("old",), 7.0),
     )
     assert codec.encode(ours) == encode_in_order(ours)
     theirs = ours.with_report("worker", orders(2.0))
@@ -21,6 +21,6 @@ def test_only_the_parts_that_another_node_has_changed_are_decoded_again() -> Non
     assert found == theirs
     assert found.exited is ours.exited
     merged = found.without_entry("worker")
-    assert codec.encode(merged) == encode_in_order(InstanceTotals(orders(7.0), {}, ("old",), 7.0))
+    assert codec.encode(merged) == encode_in_order(LedgerTotals(orders(7.0), {}, ("old",), 7.0))
     # That write lost its compare-and-set, so the stored record is still the other node's.
     assert codec.decode(encode_in_order(theirs)) == theirs

@@ -359,7 +359,7 @@ def command_of(step: tuple[str, object, object], state: RingState) -> RingComman
 def test_random_commands_agree_with_the_model(
     steps: list[tuple[str, object, object]],
 ) -> None:
-    log, twin, model = Log(), RingState(), Model()
+    log, replayed, model = Log(), RingState(), Model()
     seen = {encode_state(log.state): log.state}
     for step in steps:
         before = log.state
@@ -367,7 +367,7 @@ def test_random_commands_agree_with_the_model(
         assert decode_command(encode(command)) == command
 
         applied = log.do(command)
-        twin = apply(twin, decode_command(encode(command)), log.revision).state
+        replayed = apply(replayed, decode_command(encode(command)), log.revision).state
         state = log.state
         if not isinstance(applied.result, RingCommandRejected):
             match command:
@@ -380,8 +380,8 @@ def test_random_commands_agree_with_the_model(
                     pass
 
         # Two nodes with the same log have equal states and equal encodings, and vice versa.
-        assert twin == state == decode_state(encode_state(state))
-        assert encode_state(twin) == encode_state(state)
+        assert replayed == state == decode_state(encode_state(state))
+        assert encode_state(replayed) == encode_state(state)
         assert seen.setdefault(encode_state(state), state) == state
         assert (state is before) == (state.revision < log.revision)
         assert state.number == model.number

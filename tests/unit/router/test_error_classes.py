@@ -63,10 +63,10 @@ def received(error: MicroosError, *names: str) -> MicroosError:
 
 
 def test_every_class_of_the_name_catches_an_error_unless_the_stub_chooses() -> None:
-    blend = restore(received(returned()))
+    combined = restore(received(returned()))
     chosen = restore(received(returned()), [ParcelReturned])
 
-    for error in (blend, pickle.loads(pickle.dumps(blend))):
+    for error in (combined, pickle.loads(pickle.dumps(combined))):
         assert {Returned, ParcelReturned} <= set(type(error).__mro__)
         assert error.error_fields == {"name": "ann", "parcel": PARCEL, "tries": 3}
     assert {ParcelReturned, ConflictError} <= set(type(chosen).__mro__)

@@ -206,8 +206,8 @@ def test_a_decline_does_not_use_up_the_rate() -> None:
     assert driver.running(2) == ["t"]
 
 
-def test_a_task_that_needs_one_lane_too_many_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_state_machine, "LANES_MAX", 1)
+def test_a_task_that_needs_one_subqueue_too_many_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_state_machine, "SUBQUEUES_MAX", 1)
     driver = with_workers(spec())
     driver.enqueue("t")
     driver.enqueue("behind")

@@ -386,7 +386,8 @@ class ClientGroup:
         self._origin.cluster = position.cluster
         self.state_machines.epoch = position.epoch
         self.state_machines.applied = position.index
-        self.state_machines.tenures = () if position.tenure is None else (position.tenure,)
+        period = position.leader_period
+        self.state_machines.leader_periods = () if period is None else (period,)
 
     def end(self) -> None:
         """Wake all waiters, because this node has become a member of the group."""

@@ -46,7 +46,7 @@ def is_copy(state: CompositeStateMachine, node_id: NodeId) -> bool:
     Having a log proves nothing, because a new member's is empty, or holds only the beginning of the
     history. A founder is listed from the start, but knows nothing until it has heard from a leader.
     """
-    return bool(state.tenures) and node_id in state.configuration.members()
+    return bool(state.leader_periods) and node_id in state.configuration.members()
 
 
 async def find_newest_copy(parts: GroupParts) -> KnownCopy | None:

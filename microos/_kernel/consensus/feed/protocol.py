@@ -11,7 +11,7 @@ from microos._base.codec import Decoder
 from microos._base.types import INDEX_BITS, Index, NodeId
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import RaftEntry, SnapshotMark
-from microos.raft.lineage import Tenure, tenure_at
+from microos.raft.lineage import LeaderPeriod, leader_period_at
 
 FEED = "microos.feed"
 """The endpoint that responds to a `FeedRequest` with a stream of `FeedResponse` messages."""
@@ -59,8 +59,8 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
 
     A node requests this after it has been added to the Raft group.
     """
-    tenure: Tenure | None = None
-    """The tenure that `index` belongs to, which identifies the client's history."""
+    leader_period: LeaderPeriod | None = None
+    """The leader period that `index` belongs to, which identifies the client's history."""
     needs_snapshot: bool = False
     """Whether the client's state is unusable. Its position then only identifies its history."""
     wants_last_known: bool = False
@@ -69,8 +69,8 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
 
 def position_of(cluster: bytes, state_machines: CompositeStateMachine) -> FeedRequest:
     """Return the request that resumes after the last entry that `state_machines` have applied."""
-    tenure = tenure_at(state_machines.tenures, state_machines.applied)
-    return FeedRequest(cluster, state_machines.epoch, state_machines.applied, tenure=tenure)
+    period = leader_period_at(state_machines.leader_periods, state_machines.applied)
+    return FeedRequest(cluster, state_machines.epoch, state_machines.applied, leader_period=period)
 
 
 class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -77,7 +77,7 @@ from microos.raft.entry import (
     SnapshotMark,
     decode_command,
 )
-from microos.raft.lineage import first_replaced, tenure_at
+from microos.raft.lineage import first_replaced, leader_period_at
 from microos.raft.log import entry_size
 from microos.raft.state_machine import RoutineEntry
 
@@ -390,16 +390,16 @@ class StateStreamer:
         ours = InitialCluster(cluster, state_machines.epoch)
         if follower.epoch > state_machines.epoch and self._finder.in_later_epoch(ours):
             raise UnavailableError("this member has yet to join the client's cluster epoch")
-        forked_at = first_replaced(state_machines.tenures, follower.tenure)
+        forked_at = first_replaced(state_machines.leader_periods, follower.leader_period)
         return FeedHistoryReplaced(cluster, state_machines.epoch, forked_at)
 
     def _includes(self, state_machines: CompositeStateMachine, follow: FeedRequest) -> bool:
         """Return whether this member has applied the same entries as a follower, if not more."""
         if (follow.cluster, follow.epoch) != (self._local.cluster_id, state_machines.epoch):
             return False
-        # A follower that predates all known tenures is merely far behind, and gets a snapshot.
-        tenure = tenure_at(state_machines.tenures, follow.index)
-        return follow.index <= state_machines.applied and tenure in (None, follow.tenure)
+        # A follower that predates all known periods is merely far behind, and gets a snapshot.
+        period = leader_period_at(state_machines.leader_periods, follow.index)
+        return follow.index <= state_machines.applied and period in (None, follow.leader_period)
 
     def _open_stream(self) -> AbstractContextManager[trio.CancelScope]:
         if len(self._streams) >= limits.STATE_STREAMS_MAX:
@@ -544,7 +544,7 @@ def _resume_position(state_machines: CompositeStateMachine, request: FeedRequest
     """Return where the stream starts for a follower whose history isn't known to be replaced."""
     if request.needs_snapshot:
         return NO_POSITION
-    if tenure_at(state_machines.tenures, request.index) is None:
-        # The position is older than every known leader's tenure, so it may be in another history.
+    if leader_period_at(state_machines.leader_periods, request.index) is None:
+        # The position is older than every known leader period, so it may be in another history.
         return NO_POSITION
     return request.index

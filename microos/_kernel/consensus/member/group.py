@@ -41,7 +41,7 @@ from microos.raft.diagnostics import (
     RaftDiagnostic,
 )
 from microos.raft.entry import Configuration, LogCommand, decode_command
-from microos.raft.lineage import tenure_at
+from microos.raft.lineage import leader_period_at
 from microos.raft.sessions import is_reserved
 
 RECHECK_DELAY = 0.05
@@ -110,7 +110,7 @@ class MemberGroup:
             node_id=local.node_id,
             consensus=self.consensus,
             members=parts.members.adverts.group,
-            count_leaders=lambda: len(self.state_machines.tenures),
+            count_leaders=lambda: len(self.state_machines.leader_periods),
         )
 
     def _create_consensus(self, log: OpenLog) -> RaftDriver:
@@ -188,12 +188,12 @@ class MemberGroup:
         """
         if self._node not in self.state_machines.configuration.learners:
             return True
-        tenure = tenure_at(self.state_machines.tenures, index)
-        if tenure is None or self.leads():
+        period = leader_period_at(self.state_machines.leader_periods, index)
+        if period is None or self.leads():
             return True
         if self.leader is None:
             return False
-        return self._parts.transport.links.is_linked(self.leader, BootId(tenure.boot))
+        return self._parts.transport.links.is_linked(self.leader, BootId(period.boot))
 
     async def wait_caught_up(self) -> None:
         """Wait until this node is in the Raft group and has applied all earlier commits.

@@ -286,8 +286,9 @@ class MemberRole(RaftRole):
 
             # Read the position before asking, because entries may be applied during the call.
             current = position_of(self._local.cluster_id, group.state_machines)
-            # A tenure's boot ID identifies the process that was the leader at that position.
-            is_new_leader = verified.tenure is not None and verified.tenure.boot != leader.boot
+            # The period's boot ID identifies the process that was the leader at that position.
+            period = verified.leader_period
+            is_new_leader = period is not None and period.boot != leader.boot
             if not is_new_leader or group.leads():
                 verified = current  # There is no other leader who could dispute it.
                 continue

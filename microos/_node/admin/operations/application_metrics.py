@@ -82,23 +82,23 @@ async def application_metrics(node: Node, *, caller: AdminCaller) -> Application
 
 
 def _summarize(report: ClusterReport) -> ApplicationMetrics:
-    keys = sorted({key for instance in report.instances for key in instance.metrics})
+    keys = sorted({key for row in report.rows for key in row.metrics})
     metrics = [_summarize_metric(report, key) for key in keys[:METRICS_MAX]]
     return ApplicationMetrics(metrics, len(keys), report.has_ledger, report.missing)
 
 
 def _summarize_metric(report: ClusterReport, key: str) -> ApplicationMetric:
     """Sum one metric in three ways: over the whole cluster, by instance, and by label set."""
-    reporters = [instance for instance in report.instances if key in instance.metrics]
-    series_sets = [instance.metrics[key] for instance in reporters]
+    rows = [row for row in report.rows if key in row.metrics]
+    series_sets = [row.metrics[key] for row in rows]
     by_instance = [
-        InstanceValue(instance.instance, instance.node, _sum_all([instance.metrics[key]]))
-        for instance in reporters
+        InstanceValue(row.label, row.node, _sum_all([row.metrics[key]]))
+        for row in rows
     ]
     by_labels = _sum_by_labels(series_sets)
     largest_first = sorted(by_labels, key=lambda labels: -by_labels[labels].value)
 
-    metric = series_sets[-1]  # Any instance can supply the name, kind and help text.
+    metric = series_sets[-1]  # Any row can supply the name, kind and help text.
     return ApplicationMetric(
         name=metric.name,
         kind=metric.kind,

@@ -121,13 +121,13 @@ def test_unencrypted_and_encrypted_nodes_reject_each_other() -> None:
 
 
 def test_another_key_with_the_same_id_does_not_decrypt() -> None:
-    twin = next(
+    colliding = next(
         key
         for number in range(5000)
         if key_id(key := number.to_bytes(32, "big")) == key_id(A) and key != A
     )
 
-    assert reason_of(keyring(twin), keyring(A)) == "forged"
+    assert reason_of(keyring(colliding), keyring(A)) == "forged"
 
 
 @given(boots, boots, counters)

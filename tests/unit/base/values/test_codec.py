@@ -294,7 +294,7 @@ class Prefixed:
         self.name = "x" + self.name
 
 
-class Twin(BaseModel):
+class Lookalike(BaseModel):
     name: str
 
 
@@ -307,7 +307,7 @@ class Twin(BaseModel):
         (Any, {"a": Masked(card=SECRET)}, "$.card"),
         (Prefixed, Prefixed(SECRET), "$.name"),
         (Any, Prefixed(SECRET), "$.name"),
-        (list[User | Twin], [Twin(name=SECRET)], "$[0]"),
+        (list[User | Lookalike], [Lookalike(name=SECRET)], "$[0]"),
     ],
 )
 def test_a_value_that_would_change_is_an_error(hint: Any, value: Any, path: str) -> None:

@@ -63,7 +63,7 @@ async def test_a_port_is_taken_in_all_containers_until_its_process_dies(
         await container("worker").listen(first.address)
     assert taken.value.errno == errno.EADDRINUSE
 
-    first._twin.socket.close()
+    first._alias.socket.close()
     (await container("worker").listen(first.address)).close()
     assert not list(await trio.Path(tmp_path).rglob("*.sock"))
 

@@ -176,7 +176,7 @@ def test_a_slow_read_does_not_refill_the_cache_after_a_local_write(
         for key, write in WRITES_OF_ONE.items():
             await other.put(key, 0)
             await warm_up(cluster, near, key)
-            near._cache.clear()  # The key stays watched, so its owners still vouch for the 0.
+            near._cache.clear()  # The key stays watched, so its owners still confirm the 0.
 
             with reports.delayed():
                 await overtake_a_read(near, key, partial(write, local, key))

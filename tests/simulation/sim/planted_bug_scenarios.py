@@ -1,7 +1,7 @@
 """The scenarios that expose the planted bugs. Each function runs a small simulation from a seed.
 
-`canaries.py` imports this module only after installing its import hook, which could not otherwise
-patch the modules imported here.
+`planted_bugs.py` imports this module only after installing its import hook, which could not
+otherwise patch the modules imported here.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Registered HTTP instances, while they, their keepers and the network fail."""
+"""Registered HTTP instances, while they, their trackers and the network fail."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import trio
 import microos
 from microos import Service, Settings
 from microos._node.internals import features_of
-from microos.discovery import _keeper
+from microos.discovery import _tracker
 from microos.discovery._registration import Registration
 from microos.discovery._registry import rank_nodes
 from microos.discovery._state_machine import (
@@ -41,7 +41,7 @@ async def expect(cluster: Cluster, within: float, **health: str) -> None:
     await cluster.wait_until(is_everywhere, within, f"every node listed {health}")
 
 
-def keeper_of(cluster: Cluster, id: str) -> int:
+def tracker_of(cluster: Cluster, id: str) -> int:
     ids = [node._kernel.node_id for node in cluster.nodes]
     return ids.index(rank_nodes(("points", id), ids)[0])
 
@@ -117,7 +117,7 @@ def test_a_failed_check_is_repeated_soon_and_then_less_often() -> None:
 
 
 @pytest.mark.slow
-def test_neither_a_cut_off_keeper_nor_a_stale_verdict_takes_a_healthy_instance_out() -> None:
+def test_neither_a_cut_off_tracker_nor_a_stale_verdict_takes_a_healthy_instance_out() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         server = await SimulatedHttpServer(cluster, "10.9.0.1").start()
@@ -129,7 +129,7 @@ def test_neither_a_cut_off_keeper_nor_a_stale_verdict_takes_a_healthy_instance_o
         stale = HealthVerdict(old.key, old.revision, "refused", "", 1.0)
         assert not await cluster[0]._kernel.log.execute(RegistryStateMachine, stale, timeout=5.0)
         written = committed_state(cluster)
-        cluster._rules.cut(f"n{keeper_of(cluster, 'a')}", "http-10.9.0.1")
+        cluster._rules.cut(f"n{tracker_of(cluster, 'a')}", "http-10.9.0.1")
         await cluster.sleep(4 * INTERVAL)
         assert committed_state(cluster) == written
 
@@ -146,8 +146,8 @@ def test_neither_a_cut_off_keeper_nor_a_stale_verdict_takes_a_healthy_instance_o
 def test_a_ttl_only_expires_when_the_renewals_stop(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        keeper = keeper_of(cluster, "a")
-        entry = (keeper + 1) % 3
+        tracker = tracker_of(cluster, "a")
+        entry = (tracker + 1) % 3
 
         async def renew_for(seconds: int) -> None:
             request: dict[str, Any] = {
@@ -166,7 +166,7 @@ def test_a_ttl_only_expires_when_the_renewals_stop(seed: int) -> None:
         await renew_for(6)
         assert committed_state(cluster) == written
 
-        cluster.pause(keeper, 7.0)
+        cluster.pause(tracker, 7.0)
         await renew_for(12)
         cluster.partition([0], [1], [2])
         await renew_for(5)
@@ -174,7 +174,7 @@ def test_a_ttl_only_expires_when_the_renewals_stop(seed: int) -> None:
         assert check.state == "unknown"
         cluster.heal()
         await renew_for(10)
-        cluster.crash(keeper, silent=True)
+        cluster.crash(tracker, silent=True)
         await renew_for(10)
         assert [each.kind for each in cluster[entry].discovery.history("points")] == ["created"]
 
@@ -281,7 +281,7 @@ def test_a_registered_instance_gets_none_of_the_work_of_a_node() -> None:
     run_cluster(scenario, 2, services=lambda number: [points] * number)
 
 
-def test_a_keeper_survives_a_check_that_raises_and_forgives_its_own_pause() -> None:
+def test_a_tracker_survives_a_check_that_raises_and_forgives_its_own_pause() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         invalid = Registration("points", "a", "http://10.9.0.1", health="/a\\b", is_admin=True)
@@ -365,7 +365,7 @@ def test_a_region_that_is_cut_off_keeps_its_instances() -> None:
 def test_the_instances_of_a_region_that_never_returns_are_removed_in_the_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_keeper, "OUTAGE_MAX", 60.0)
+    monkeypatch.setattr(_tracker, "OUTAGE_MAX", 60.0)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -1,8 +1,8 @@
 """Judges the health of registered instances, and removes those that have been abandoned.
 
-Each registration has a *keeper*, chosen by rendezvous hashing among the live members that hold the
-log. The keeper runs its check, counts down its TTL, and commits only what has changed. Its timers
-aren't replicated, so a new keeper starts them afresh: that can delay an expiry, but not cause one.
+Each registration has a *tracker*, chosen by rendezvous hashing among the live members that hold the
+log. The tracker runs its check, counts down its TTL, and commits only what has changed. Its timers
+aren't replicated, so a new tracker starts them afresh: that can delay an expiry, but not cause one.
 
 A loopback URL means something else on every machine, so a node on its own machine checks it.
 """
@@ -62,7 +62,7 @@ OUTAGE_MAX = 2 * 86_400.0
 """Seconds for which a critical instance is excused because its whole region is silent."""
 
 PAUSE_MIN = 2.0
-"""A sweep that is this many seconds late shows that the keeper may have missed renewals."""
+"""A sweep that is this many seconds late shows that the tracker may have missed renewals."""
 
 _Change = HealthVerdict | RemoveOrphan | DropDeclarers
 
@@ -71,7 +71,7 @@ _decode_verdict: Decoder[HealthVerdict] = Decoder(HealthVerdict)
 
 
 @dataclass
-class _KeptInstance:
+class _TrackedInstance:
     """The timers for one revision of a registration, on the node's clock."""
 
     revision: int
@@ -81,7 +81,7 @@ class _KeptInstance:
     is_committing: bool = False
 
 
-class RegistrationKeeper:
+class RegistrationTracker:
     """Does this node's share of the work. It runs no task while that share is empty."""
 
     def __init__(
@@ -92,8 +92,8 @@ class RegistrationKeeper:
         self._registry = registry
         self._has_account = has_account
         self._registrations = registry.registrations
-        self._keepers: list[NodeId] = []
-        self._kept: dict[RegistrationKey, _KeptInstance] = {}
+        self._trackers: list[NodeId] = []
+        self._tracked: dict[RegistrationKey, _TrackedInstance] = {}
         self._checks: dict[RegistrationKey, tuple[int, trio.CancelScope]] = {}
         """The revision and the cancel scope of each check that this node runs."""
         self._is_sweeping = False
@@ -111,22 +111,22 @@ class RegistrationKeeper:
             self._assign([key for key, each in self._registrations.items() if each.machine])
 
     def _assign(self, keys: Sequence[RegistrationKey]) -> None:
-        """Start or stop working on these registrations, or on all if the keepers have changed."""
+        """Start or stop working on these registrations, or on all if the trackers have changed."""
         me = self._kernel.node_id
-        keepers = self._kernel.members.adverts.with_log()
-        if me not in keepers:
-            keepers = []  # Who else does the work is of no interest here.
-        if keepers != self._keepers:
-            self._keepers = keepers
+        trackers = self._kernel.members.adverts.with_log()
+        if me not in trackers:
+            trackers = []  # Who else does the work is of no interest here.
+        if trackers != self._trackers:
+            self._trackers = trackers
             keys = [*keys, *self._registrations]
 
         for key in keys:
             registration = self._registrations.get(key)
-            is_keeper = me in rank_nodes(key, keepers)[:1]
-            is_checker = is_keeper
+            is_tracker = me in rank_nodes(key, trackers)[:1]
+            is_checker = is_tracker
             if registration is not None and registration.machine:
                 is_checker = me in self._nodes_beside(registration)[:1]
-            self._set_kept(key, registration if is_keeper else None)
+            self._set_tracked(key, registration if is_tracker else None)
             self._set_checked(key, registration if is_checker else None)
 
     def _nodes_beside(self, registration: Registration) -> list[NodeId]:
@@ -143,12 +143,12 @@ class RegistrationKeeper:
             nodes = [each.node_id for each in members or local]
         return rank_nodes(registration.key, nodes)
 
-    def _set_kept(self, key: RegistrationKey, registration: Registration | None) -> None:
+    def _set_tracked(self, key: RegistrationKey, registration: Registration | None) -> None:
         if registration is None:
-            self._kept.pop(key, None)
-        elif key not in self._kept or self._kept[key].revision != registration.revision:
+            self._tracked.pop(key, None)
+        elif key not in self._tracked or self._tracked[key].revision != registration.revision:
             now = self._clock.now()
-            self._kept[key] = _KeptInstance(registration.revision, now, now)
+            self._tracked[key] = _TrackedInstance(registration.revision, now, now)
             if not self._is_sweeping:
                 self._is_sweeping = True
                 self._kernel.tasks.on_start(self._keep_sweeping)
@@ -202,7 +202,8 @@ class RegistrationKeeper:
         try:
             return await self._request_health(registration)
         except Exception as error:
-            # A registration is durable, so raising would stop each keeper in turn, again and again.
+            # A registration is durable, so raising would stop each tracker in turn, again and
+            # again.
             return self._verdict(registration, f"the check raised {type(error).__name__}")
 
     async def _request_health(self, registration: Registration) -> HealthVerdict:
@@ -239,10 +240,10 @@ class RegistrationKeeper:
     async def _second_opinion(
         self, registration: Registration, failure: HealthVerdict
     ) -> HealthVerdict:
-        """Let the next keeper overrule a failure, because our own network may be at fault."""
+        """Let the next tracker overrule a failure, because our own network may be at fault."""
         body = encode((registration.key, registration.revision))
         deadline = self._clock.now() + _check_timeout(registration)
-        for other in rank_nodes(registration.key, self._keepers)[1:2]:
+        for other in rank_nodes(registration.key, self._trackers)[1:2]:
             with suppress(MicroosError):
                 reply = await self._kernel.calls.attempt(other, RECHECK, body, deadline)
                 return _decode_verdict(reply.body)
@@ -263,25 +264,25 @@ class RegistrationKeeper:
 
     async def _serve_renewal(self, call: IncomingCall) -> bytes:
         key, revision = _decode_revision(call.body)
-        kept = self._kept.get(key)
+        tracked = self._tracked.get(key)
         # An expiry may be on its way to the log, and only a new revision can overrule that.
-        if kept is None or kept.revision != revision or kept.is_committing:
+        if tracked is None or tracked.revision != revision or tracked.is_committing:
             raise UnavailableError("this node cannot renew the registration")
-        kept.renewed_at = self._clock.now()
+        tracked.renewed_at = self._clock.now()
         return b""
 
     async def _keep_sweeping(self) -> None:
         log = self._kernel.log
         await log.caught_up.wait()
-        while self._kept:
+        while self._tracked:
             due = next_second(self._clock.now())
             await self._clock.sleep_until(due)
             now = self._clock.now()
             if log.is_stale or now > due + PAUSE_MIN:
                 # Renewals may have failed through no fault of the instances.
-                for kept in self._kept.values():
-                    kept.renewed_at = now
-                    kept.wanted_at = now
+                for tracked in self._tracked.values():
+                    tracked.renewed_at = now
+                    tracked.wanted_at = now
             else:
                 self._sweep(now)
         self._is_sweeping = False
@@ -293,7 +294,7 @@ class RegistrationKeeper:
             if each.health and each.state == "passing"
         }
         silent_regions = cache(self._silent_regions)  # Most sweeps don't need them.
-        for key, kept in self._kept.items():
+        for key, tracked in self._tracked.items():
             registration = self._registrations[key]
             # An instance with a TTL returns with its next renewal. Nobody would bring back a
             # checked one, so we need a sign that the cause isn't an outage of the whole service.
@@ -304,14 +305,14 @@ class RegistrationKeeper:
             if is_abandoned and self._clock.wall() - registration.since < OUTAGE_MAX:
                 is_abandoned = _region_of(registration) not in silent_regions()
             if registration.declarers:
-                stopped = self._stopped_declarers(registration, now - kept.renewed_at)
+                stopped = self._stopped_declarers(registration, now - tracked.renewed_at)
                 is_abandoned = stopped == registration.declarers
             if not is_abandoned:
-                kept.wanted_at = now
-            change = None if kept.is_committing else self._due_change(registration, kept, now)
+                tracked.wanted_at = now
+            change = None if tracked.is_committing else self._due_change(registration, tracked, now)
             if change is not None:
-                kept.is_committing = True
-                self._kernel.tasks.spawn(partial(self._commit_for, kept, change))
+                tracked.is_committing = True
+                self._kernel.tasks.spawn(partial(self._commit_for, tracked, change))
 
     def _silent_regions(self) -> set[str]:
         """Return the regions in which no node is alive and no instance passes.
@@ -337,23 +338,23 @@ class RegistrationKeeper:
         return silent | {""} if lost - live - {""} else silent
 
     def _due_change(
-        self, registration: Registration, kept: _KeptInstance, now: float
+        self, registration: Registration, tracked: _TrackedInstance, now: float
     ) -> _Change | None:
         if self._has_lost_owner(registration):
             context = self._registry.audit_context("")
             return RemoveOrphan(
                 registration.key, registration.revision, context, has_lost_owner=True
             )
-        age = now - kept.renewed_at
+        age = now - tracked.renewed_at
         if stopped := self._stopped_declarers(registration, age):
             # A web server keeps its socket while it replaces all of the workers that declare it.
             is_last = stopped == registration.declarers
             is_serving = registration.health and registration.state == "passing"
-            may_wait = now - kept.wanted_at < REPLACEMENT_GRACE
+            may_wait = now - tracked.wanted_at < REPLACEMENT_GRACE
             if is_last and is_serving and may_wait:
                 return None
             return DropDeclarers(registration.key, stopped, self._registry.audit_context(""))
-        if now - kept.wanted_at > self._kernel.settings.discovery.deregister_after:
+        if now - tracked.wanted_at > self._kernel.settings.discovery.deregister_after:
             context = self._registry.audit_context("")
             return RemoveOrphan(registration.key, registration.revision, context)
         if registration.state == "critical":
@@ -387,9 +388,9 @@ class RegistrationKeeper:
         stopped = [each for each in declarers if states.get(each, presumed) > MemberState.SUSPECT]
         return tuple(stopped)
 
-    async def _commit_for(self, kept: _KeptInstance, change: _Change) -> None:
+    async def _commit_for(self, tracked: _TrackedInstance, change: _Change) -> None:
         await self._commit(change)
-        kept.is_committing = False
+        tracked.is_committing = False
 
     async def _commit(self, change: _Change) -> None:
         """Try to commit a change. If that fails, the next check or sweep decides afresh."""

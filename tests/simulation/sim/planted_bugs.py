@@ -1,15 +1,15 @@
 """Planted bugs that the simulator must find, as proof that its checkers work.
 
-Each `Canary` breaks one rule of the production code. It names the simulation runs that reach the
-broken code and the invariants that must fail in them. The unmodified code must pass the same runs.
-It may name an ordinary test instead, which pytest then runs against the broken code.
+Each `PlantedBug` breaks one rule of the production code. It names the simulation runs that reach
+the broken code and the invariants that must fail in them. The unmodified code must pass the same
+runs. It may name an ordinary test instead, which pytest then runs against the broken code.
 
 The bug is patched into the module's source at import time, so production code needs no switch for
 it. The quoted code must occur exactly once in the module; if the module changes, a test fails until
 the quote is updated.
 
-    python -m tests.simulation.sim.canaries NAME                    search for the bug
-    python -m tests.simulation.sim.canaries NAME --sound --seed N   run seed N without the bug
+    python -m tests.simulation.sim.planted_bugs NAME                    search for the bug
+    python -m tests.simulation.sim.planted_bugs NAME --sound --seed N   run seed N without the bug
 
 Each planted bug remembers the seed that found it, so `--seed` doesn't affect these runs. Any code
 change can alter the course of a run, and the search then moves on to the following seeds. A stale
@@ -42,7 +42,7 @@ RELEASE_KINDS = 7
 
 
 @dataclass(frozen=True, kw_only=True)
-class Canary:
+class PlantedBug:
     """A planted bug, and the checks that must find it."""
 
     name: str
@@ -53,7 +53,7 @@ class Canary:
     """The code to replace. It occurs exactly once in the module."""
     replacement: str
     scenario: str
-    """The name of a function in `canary_scenarios`, or a test's node ID without parameters."""
+    """The name of a function in `planted_bug_scenarios`, or a test's node ID without parameters."""
     violates: tuple[str, ...] = ("test AssertionError",)
     """Glob patterns for `Outcome.cause` (kind and invariant), one of which must match."""
     seed: int = 0
@@ -81,8 +81,8 @@ KV_VIOLATIONS = (
 )
 """The invariants that fail if the store loses or reorders operations."""
 
-CANARIES = (
-    Canary(
+PLANTED_BUGS = (
+    PlantedBug(
         name="serves-without-state",
         breaks="A process runs its handlers before it has the config.",
         module="microos.service._host",
@@ -91,7 +91,7 @@ CANARIES = (
         scenario="nodes_with_a_client",
         violates=("safety config.served",),
     ),
-    Canary(
+    PlantedBug(
         name="forgets-the-last-change",
         breaks="A member that restarts without a quorum lacks the latest change to the config.",
         module="microos.raft.core",
@@ -100,7 +100,7 @@ CANARIES = (
         scenario="tests/simulation/acceptance/test_missing_state.py"
         "::test_a_member_remembers_a_change_that_no_other_entry_has_followed",
     ),
-    Canary(
+    PlantedBug(
         name="acks-before-persisting",
         breaks="A follower acknowledges entries before they are durable.",
         module="microos.raft.core",
@@ -109,7 +109,7 @@ CANARIES = (
         scenario="swarm",
         violates=("safety raft.durability",),
     ),
-    Canary(
+    PlantedBug(
         name="skips-fsync",
         breaks="A batch is reported durable after the write, without an fsync.",
         module="microos._kernel.storage.wal",
@@ -118,7 +118,7 @@ CANARIES = (
         scenario="swarm",
         violates=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
     ),
-    Canary(
+    PlantedBug(
         name="retries-a-failed-sync",
         breaks="After a failed fsync a second one succeeds, but the kernel has dropped the pages.",
         module="microos._kernel.storage.wal",
@@ -133,7 +133,7 @@ CANARIES = (
         violates=("exception n?.CorruptionError", "safety raft.entry_lost", "safety raft.vote_*"),
         seed=2,
     ),
-    Canary(
+    PlantedBug(
         name="ignores-record-checksums",
         breaks="The checksum of a record is ignored.",
         module="microos._kernel.storage.records",
@@ -145,7 +145,7 @@ CANARIES = (
         scenario="bit_rot",
         violates=("safety storage.rot",),
     ),
-    Canary(
+    PlantedBug(
         name="loses-vote-on-restart",
         breaks="The log stores the term without the vote.",
         module="microos._kernel.storage.recovery",
@@ -158,7 +158,7 @@ CANARIES = (
         violates=("safety raft.vote_changed", "safety raft.voted_twice"),
         seed=1,
     ),
-    Canary(
+    PlantedBug(
         name="votes-for-older-logs",
         breaks="A voter grants its vote without comparing logs.",
         module="microos.raft.election",
@@ -168,7 +168,7 @@ CANARIES = (
         violates=("safety raft.leader_completeness",),
         seed=5,
     ),
-    Canary(
+    PlantedBug(
         name="skips-log-consistency-check",
         breaks="A follower appends entries without checking the previous one.",
         module="microos.raft.replication",
@@ -178,7 +178,7 @@ CANARIES = (
         violates=("safety raft.log_matching",),
         seed=7,
     ),
-    Canary(
+    PlantedBug(
         name="commits-an-old-term-by-counting",
         breaks="A leader commits an entry of an old term by counting replicas (Raft, figure 8).",
         module="microos.raft.replication",
@@ -187,7 +187,7 @@ CANARIES = (
         scenario="figure_8",
         violates=("safety raft.leader_completeness", "safety raft.state_machine_safety"),
     ),
-    Canary(
+    PlantedBug(
         name="waits-until-a-configuration-is-applied",
         breaks="A voter that has not applied a removal still needs the vote of the removed member.",
         module="microos.raft.core",
@@ -199,7 +199,7 @@ CANARIES = (
         violates=("liveness leader",),
         seed=1,
     ),
-    Canary(
+    PlantedBug(
         name="skips-read-index-round",
         breaks="A leader serves reads without confirming its leadership.",
         module="microos.raft.reads",
@@ -209,7 +209,7 @@ CANARIES = (
         violates=("linearizability real_time",),
         seed=1,
     ),
-    Canary(
+    PlantedBug(
         name="applies-a-retried-command-again",
         breaks="A session keeps no results, so a retried command takes effect twice.",
         module="microos.raft.composite",
@@ -219,7 +219,7 @@ CANARIES = (
         violates=("safety exactly_once",),
         seed=1,
     ),
-    Canary(
+    PlantedBug(
         name="reuses-a-fencing-token",
         breaks="Tokens are made from the term, so all grants of one leader have the same token.",
         module="microos.sync._state_machine",
@@ -228,7 +228,7 @@ CANARIES = (
         scenario="swarm",
         violates=("safety sync.token",),
     ),
-    Canary(
+    PlantedBug(
         name="grants-two-locks-under-one-token",
         breaks="All locks granted by one log entry have the same token.",
         module="microos.sync._state_machine",
@@ -238,7 +238,7 @@ CANARIES = (
         violates=("safety sync.token",),
         seed=21,
     ),
-    Canary(
+    PlantedBug(
         name="grants-lock-to-cancelled-waiter",
         breaks="A waiter that gives up stays in the queue and gets the lock later.",
         module="microos.sync._lock",
@@ -248,7 +248,7 @@ CANARIES = (
         violates=("liveness sync.abandoned",),
         seed=17,
     ),
-    Canary(
+    PlantedBug(
         name="owner-outlives-its-lease",
         breaks="A lock owner is not cancelled before the lock can be granted again.",
         module="microos._kernel.consensus.sessions.driver",
@@ -258,7 +258,7 @@ CANARIES = (
         violates=("safety sync.lost_after_grant",),
         seed=9,
     ),
-    Canary(
+    PlantedBug(
         name="renews-leases-only-over-the-direct-link",
         breaks="A client that can't reach the leader loses its leases.",
         module="microos._kernel.consensus.sessions.driver",
@@ -267,7 +267,7 @@ CANARIES = (
         scenario="broken_link",
         violates=("liveness link.lease",),
     ),
-    Canary(
+    PlantedBug(
         name="never-forwards-a-conditional-write",
         breaks="`incr` fails for the keys whose coordinator a client can't reach.",
         module="microos.ring.coordination",
@@ -276,7 +276,7 @@ CANARIES = (
         scenario="broken_link",
         violates=("liveness link.incr",),
     ),
-    Canary(
+    PlantedBug(
         name="deposed-leader-keeps-sessions-alive",
         breaks="A leader acknowledges keep-alives without confirming its leadership.",
         module="microos._kernel.consensus.sessions.expiry",
@@ -286,7 +286,7 @@ CANARIES = (
         violates=("safety sync.lost_after_grant",),
         seed=11,
     ),
-    Canary(
+    PlantedBug(
         name="reports-unwritten-batches-as-durable",
         breaks="Batches that arrive during a write are reported durable with it (a race).",
         module="microos._kernel.consensus.member.driver",
@@ -299,7 +299,7 @@ CANARIES = (
         violates=("safety storage.entry_lost", "safety storage.vote_lost"),
         seed=2,
     ),
-    Canary(
+    PlantedBug(
         name="cancels-a-batch-with-its-first-caller",
         breaks="A caller that gives up takes the other commands of its batch with it.",
         module="microos._kernel.consensus.sessions.sender",
@@ -309,7 +309,7 @@ CANARIES = (
         "test_each_command_of_a_batch_is_applied_once_and_gets_its_own_result",
         violates=("test UncertainError",),
     ),
-    Canary(
+    PlantedBug(
         name="responds-before-publishing",
         breaks="A write is acknowledged while workers can still read the old value in place.",
         module="microos.kv._memory.driver",
@@ -318,7 +318,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_a_bloated_table_is_replaced_without_a_gap",
     ),
-    Canary(
+    PlantedBug(
         name="publishes-after-the-effects",
         breaks="A deferred response leaves before its change is in the mirror.",
         module="microos.kv._memory.coordinator",
@@ -327,7 +327,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_an_agent_that_dies_at_any_write_to_a_table_loses_nothing_that_it_has_acknowledged",
     ),
-    Canary(
+    PlantedBug(
         name="peeks-before-publishing",
         breaks="A member's thread sees a value that its workers can't read yet.",
         module="microos.ring.replica",
@@ -336,7 +336,7 @@ CANARIES = (
         scenario="tests/unit/ring/test_mirror.py::"
         "test_other_threads_see_a_change_only_once_it_is_published",
     ),
-    Canary(
+    PlantedBug(
         name="keeps-a-mirror-that-missed-a-write",
         breaks="A full disk leaves old values for workers to read.",
         module="microos.kv._memory.mirror",
@@ -345,7 +345,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_a_write_that_the_table_refuses_withdraws_it_until_there_is_space",
     ),
-    Canary(
+    PlantedBug(
         name="publishes-nothing-to-a-draft",
         breaks="A rewritten mirror lacks the writes that were made meanwhile.",
         module="microos.kv._memory.mirror",
@@ -354,7 +354,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_a_draft_gets_the_changes_to_keys_that_it_has_copied_already",
     ),
-    Canary(
+    PlantedBug(
         name="keeps-the-mirror-among-peers",
         breaks="Workers read one replica of three.",
         module="microos.kv._memory.mirror",
@@ -363,7 +363,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_reads_are_fresh_while_the_cluster_grows_to_three_machines",
     ),
-    Canary(
+    PlantedBug(
         name="keeps-the-previous-mirror",
         breaks="Workers read a dead agent's values after its successor has changed them.",
         module="microos.kv._memory.mirror",
@@ -372,7 +372,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_a_new_agent_withdraws_the_table_of_the_old_one",
     ),
-    Canary(
+    PlantedBug(
         name="trusts-a-mirror-after-a-power-cut",
         breaks="A deleted session comes back.",
         module="microos.kv._memory.saved_keys",
@@ -381,7 +381,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_saved_keys.py::"
         "test_a_power_cut_brings_back_no_session_even_if_old_files_reappear",
     ),
-    Canary(
+    PlantedBug(
         name="revives-a-finished-straggler",
         breaks="A command that arrives late lets an earlier one be applied a second time.",
         module="microos.raft.sessions",
@@ -390,7 +390,7 @@ CANARIES = (
         scenario="tests/unit/kernel/consensus/sessions/test_sessions.py::"
         "test_a_blocked_thread_keeps_its_results_and_holds_up_no_other",
     ),
-    Canary(
+    PlantedBug(
         name="mixes-up-the-results-of-a-batch",
         breaks="A caller gets the result of another command.",
         module="microos._kernel.consensus.member.requests",
@@ -399,7 +399,7 @@ CANARIES = (
         scenario="tests/unit/kernel/consensus/sessions/test_sender.py::"
         "test_each_command_of_a_batch_is_applied_once_and_gets_its_own_result",
     ),
-    Canary(
+    PlantedBug(
         name="renumbers-a-retried-batch",
         breaks="A command whose response was lost is applied a second time.",
         module="microos._kernel.consensus.client.group",
@@ -412,7 +412,7 @@ CANARIES = (
         scenario="tests/unit/kernel/consensus/sessions/test_sender.py::"
         "test_each_command_of_a_batch_is_applied_once_and_gets_its_own_result",
     ),
-    Canary(
+    PlantedBug(
         name="finishes-a-command-before-it-is-visible",
         breaks="A client doesn't see its own write.",
         module="microos._kernel.consensus.client.group",
@@ -421,7 +421,7 @@ CANARIES = (
         scenario="tests/unit/kernel/consensus/sessions/test_sender.py::"
         "test_a_client_reads_its_own_concurrent_writes",
     ),
-    Canary(
+    PlantedBug(
         name="forgets-that-a-client-sent-a-batch",
         breaks="A client reports a command that may commit as never sent.",
         module="microos._kernel.consensus.client.group",
@@ -430,7 +430,7 @@ CANARIES = (
         scenario="tests/unit/kernel/consensus/sessions/test_sender.py::"
         "test_commands_that_may_have_committed_fail_as_uncertain_in_every_role",
     ),
-    Canary(
+    PlantedBug(
         name="forgets-that-a-member-proposed-a-batch",
         breaks="A member reports a command that may commit as never sent.",
         module="microos._kernel.consensus.member.requests",
@@ -439,7 +439,7 @@ CANARIES = (
         scenario="tests/unit/kernel/consensus/sessions/test_sender.py::"
         "test_commands_that_may_have_committed_fail_as_uncertain_in_every_role",
     ),
-    Canary(
+    PlantedBug(
         name="drains-for-a-fixed-time",
         breaks="A stopping node gives up its handover after 15 s, although it makes progress.",
         module="microos._kernel.shutdown.handover",
@@ -448,7 +448,7 @@ CANARIES = (
         scenario="rollout",
         violates=("safety rollout.handover",),
     ),
-    Canary(
+    PlantedBug(
         name="leaves-the-ring-to-the-last-machine",
         breaks="After an orderly shutdown, in-memory buckets need the machine that stopped last.",
         module="microos._kernel.membership.ring_membership",
@@ -457,7 +457,7 @@ CANARIES = (
         scenario="full_shutdown",
         violates=("liveness shutdown.progress",),
     ),
-    Canary(
+    PlantedBug(
         name="is-ready-without-its-replicas",
         breaks="The readiness endpoint passes while the node is still filling its replicas.",
         module="microos.kv._memory.handover",
@@ -466,7 +466,7 @@ CANARIES = (
         scenario="rollout",
         violates=("safety rollout.ready",),
     ),
-    Canary(
+    PlantedBug(
         name="never-fetches-chunks-referenced-by-snapshot",
         breaks="A new node treats the chunk names in a snapshot as if it had the events.",
         module="microos.event._log.chunk_store",
@@ -476,7 +476,7 @@ CANARIES = (
         violates=("safety event.missing",),
         seed=4,
     ),
-    Canary(
+    PlantedBug(
         name="settles-before-replicas-are-in-sync",
         breaks="A slot settles before its new owners are in sync.",
         module="microos.ring.planner",
@@ -485,7 +485,7 @@ CANARIES = (
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
     ),
-    Canary(
+    PlantedBug(
         name="fills-a-replica-from-one-source",
         breaks="A new replica counts as in sync after reading from one source instead of a quorum.",
         module="microos.ring.anti_entropy",
@@ -495,7 +495,7 @@ CANARIES = (
         violates=KV_VIOLATIONS,
         seed=3,
     ),
-    Canary(
+    PlantedBug(
         name="ignores-replica-set-change",
         breaks="An operation is not retried when the owners of its slot have changed.",
         module="microos.ring.operation",
@@ -505,7 +505,7 @@ CANARIES = (
         violates=KV_VIOLATIONS,
         seed=1,
     ),
-    Canary(
+    PlantedBug(
         name="skips-read-repair",
         breaks="A read returns a value that is not on a quorum, without read repair.",
         module="microos.ring.get",
@@ -514,7 +514,7 @@ CANARIES = (
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
     ),
-    Canary(
+    PlantedBug(
         name="chooses-a-version-by-its-own-clock",
         breaks="A write chooses its version without reading the clocks of the owners.",
         module="microos.ring.fast_path",
@@ -523,7 +523,7 @@ CANARIES = (
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
     ),
-    Canary(
+    PlantedBug(
         name="writes-again-above-a-newer-version",
         breaks="A write that encounters a newer version is retried with a higher one.",
         module="microos.ring.fast_path",
@@ -539,7 +539,7 @@ CANARIES = (
         violates=("linearizability kv.linearizable", "safety kv.no_effect"),
         seed=14,
     ),
-    Canary(
+    PlantedBug(
         name="decides-alone-while-a-slot-moves",
         breaks="A sole owner keeps deciding alone after the next owners have copied its keys.",
         module="microos.ring.replica",
@@ -548,7 +548,7 @@ CANARIES = (
         scenario="tests/unit/ring/test_sole_owner.py::"
         "test_an_owner_stops_deciding_alone_once_the_slot_has_next_owners",
     ),
-    Canary(
+    PlantedBug(
         name="counts-an-owner-with-an-outdated-ring",
         breaks="A put is acknowledged by new owners whose entries readers may still ignore.",
         module="microos.ring.put",
@@ -557,7 +557,7 @@ CANARIES = (
         scenario="tests/unit/ring/test_sole_owner.py::"
         "test_a_put_waits_until_the_new_owners_know_that_they_have_taken_over",
     ),
-    Canary(
+    PlantedBug(
         name="replaces-a-guess-that-may-be-stored",
         breaks="A put whose response was lost is applied again under a new version.",
         module="microos.ring.sole_owner",
@@ -566,7 +566,7 @@ CANARIES = (
         scenario="tests/unit/ring/test_sole_owner.py::"
         "test_a_put_whose_response_is_lost_is_not_applied_twice",
     ),
-    Canary(
+    PlantedBug(
         name="acknowledges-an-unchecked-guess",
         breaks="A resent put succeeds although its version is below that of an earlier write.",
         module="microos.ring.sole_owner",
@@ -575,7 +575,7 @@ CANARIES = (
         scenario="tests/unit/ring/test_sole_owner.py::"
         "test_a_low_guess_whose_response_is_lost_is_never_acknowledged",
     ),
-    Canary(
+    PlantedBug(
         name="accepts-below-a-promise",
         breaks="An owner accepts a conditional write below the ballot that it has promised.",
         module="microos.ring.replica",
@@ -588,7 +588,7 @@ CANARIES = (
         scenario="contended",
         violates=KV_VIOLATIONS,
     ),
-    Canary(
+    PlantedBug(
         name="adds-an-increment-again-after-a-conflict",
         breaks="A retried increment is added to a value that may already include it.",
         module="microos.ring.increment",
@@ -597,7 +597,7 @@ CANARIES = (
         scenario="contended",
         violates=("safety counter.*",),
     ),
-    Canary(
+    PlantedBug(
         name="writes-two-values-under-one-ballot",
         breaks="An update reuses the ballot of its read, which has already written a value.",
         module="microos.ring.conditional_write",
@@ -606,7 +606,7 @@ CANARIES = (
         scenario="contended",
         violates=("safety kv.provenance", "safety kv.no_effect", *KV_VIOLATIONS),
     ),
-    Canary(
+    PlantedBug(
         name="renews-a-value-under-another-version",
         breaks="A value that is written again under a new ballot also gets a new version.",
         module="microos.ring.entry",
@@ -615,7 +615,7 @@ CANARIES = (
         scenario="ring_churn",
         violates=("safety kv.version", "safety kv.provenance"),
     ),
-    Canary(
+    PlantedBug(
         name="ignores-version-mismatch-on-read",
         breaks="A read returns the local value although another owner has a different version.",
         module="microos.ring.fast_path",
@@ -624,7 +624,7 @@ CANARIES = (
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
     ),
-    Canary(
+    PlantedBug(
         name="acks-write-below-quorum",
         breaks="A write on the fast path completes after one acknowledgment instead of two.",
         module="microos.ring.fast_path",
@@ -633,7 +633,7 @@ CANARIES = (
         scenario="ring_churn",
         violates=KV_VIOLATIONS,
     ),
-    Canary(
+    PlantedBug(
         name="reads-only-current-owners-of-joint-slot",
         breaks="A read of a joint slot queries only the current owners, not the next ones.",
         module="microos.ring.get",
@@ -643,7 +643,7 @@ CANARIES = (
         violates=KV_VIOLATIONS,
         seed=2,
     ),
-    Canary(
+    PlantedBug(
         name="deletes-without-tombstone",
         breaks="A delete removes the value without leaving a tombstone.",
         module="microos.ring.store",
@@ -658,7 +658,7 @@ CANARIES = (
         scenario="ring_churn",
         violates=("safety assertion", *KV_VIOLATIONS),
     ),
-    Canary(
+    PlantedBug(
         name="serves-requests-for-an-earlier-boot",
         breaks="A restarted owner serves requests for its previous boot from empty replicas.",
         module="microos.ring.replica",
@@ -668,7 +668,7 @@ CANARIES = (
         violates=("safety kv.boot", *KV_VIOLATIONS),
         seed=9,
     ),
-    Canary(
+    PlantedBug(
         name="sends-a-request-that-was-reported-unsent",
         breaks="A store request that timed out in its queue is still sent.",
         module="microos._kernel.calls.store_connection",
@@ -677,7 +677,7 @@ CANARIES = (
         scenario="tests/unit/kernel/calls/test_store_connection.py::"
         "test_every_request_has_one_outcome_and_an_unsent_one_is_never_served",
     ),
-    Canary(
+    PlantedBug(
         name="executes-timed-out-store-requests",
         breaks="An owner that resumes after a pause executes increments that have timed out.",
         module="microos.ring.transit",
@@ -686,7 +686,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_store_channel.py::"
         "test_a_paused_owner_does_not_execute_requests_that_have_timed_out",
     ),
-    Canary(
+    PlantedBug(
         name="responds-to-the-next-process",
         breaks="A deferred store response goes to the process that has replaced its requester.",
         module="microos._kernel.calls.store_channel",
@@ -695,7 +695,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_store_channel.py::"
         "test_a_late_response_does_not_reach_the_next_process_of_its_requester",
     ),
-    Canary(
+    PlantedBug(
         name="peeks-during-a-ring-change",
         breaks="A data path trusts a replica whose slot the node's thread is emptying.",
         module="microos.ring.replica",
@@ -704,7 +704,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_store_channel.py::"
         "test_a_replica_abstains_while_another_thread_changes_its_ring",
     ),
-    Canary(
+    PlantedBug(
         name="purges-unconfirmed-tombstones",
         breaks="Tombstones are purged before every owner has confirmed them.",
         module="microos.ring.slot_transfer",
@@ -714,7 +714,7 @@ CANARIES = (
         violates=KV_VIOLATIONS,
         seed=3,
     ),
-    Canary(
+    PlantedBug(
         name="keeps-a-value-older-than-a-purged-delete",
         breaks="A late write restores a key whose tombstone has been purged.",
         module="microos.ring.replica",
@@ -726,7 +726,7 @@ CANARIES = (
         violates=KV_VIOLATIONS,
         seed=27,
     ),
-    Canary(
+    PlantedBug(
         name="reports-full-replication-during-a-fill",
         breaks="Every live owner counts as in sync.",
         module="microos.ring.ring",
@@ -736,7 +736,7 @@ CANARIES = (
         violates=("safety kv.all_clear",),
         seed=9,
     ),
-    Canary(
+    PlantedBug(
         name="reuses-call-ids",
         breaks="Call IDs are reused, so a late response to an earlier call matches a new one.",
         module="microos.rpc.core",
@@ -745,7 +745,7 @@ CANARIES = (
         scenario="short_timeouts",
         violates=("safety rpc.response", "safety rpc.protocol"),
     ),
-    Canary(
+    PlantedBug(
         name="does-not-refute",
         breaks="A live node does not refute that it is suspect or dead.",
         module="microos.gossip.updates",
@@ -757,7 +757,7 @@ CANARIES = (
         scenario="paused_nodes",
         violates=("liveness members",),
     ),
-    Canary(
+    PlantedBug(
         name="forgets-dead-members-immediately",
         breaks="A dead member is forgotten immediately.",
         module="microos.gossip.updates",
@@ -766,7 +766,7 @@ CANARIES = (
         scenario="nodes",
         violates=("safety gossip.forgotten",),
     ),
-    Canary(
+    PlantedBug(
         name="probes-in-the-order-of-a-set",
         breaks="The order of probes depends on the hash seed of the process.",
         module="microos.gossip.probe",
@@ -775,7 +775,7 @@ CANARIES = (
         scenario="nodes",
         violates=("determinism trace",),
     ),
-    Canary(
+    PlantedBug(
         name="ends-a-stream-before-its-items-arrive",
         breaks="A handler that has yielded its last item ends its call, and the rest is lost.",
         module="microos.service._serving",
@@ -784,7 +784,7 @@ CANARIES = (
         scenario="streams",
         violates=("safety stream.complete", "safety stream.order"),
     ),
-    Canary(
+    PlantedBug(
         name="resends-a-message-with-an-unknown-outcome",
         breaks="A message that may have arrived is sent to another consumer in its group.",
         module="microos.event._messages.sender",
@@ -794,7 +794,7 @@ CANARIES = (
         violates=("safety message.once",),
         seed=20,
     ),
-    Canary(
+    PlantedBug(
         name="commits-offset-while-handler-runs",
         breaks="An offset commit covers events whose handlers have not returned.",
         module="microos.event._groups.delivery",
@@ -803,7 +803,7 @@ CANARIES = (
         scenario="events",
         violates=("safety event.reported",),
     ),
-    Canary(
+    PlantedBug(
         name="acknowledges-a-failed-attempt-with-its-batch",
         breaks="An event whose handler raised is acknowledged like the rest of its batch.",
         module="microos.event._groups.attempts",
@@ -812,7 +812,7 @@ CANARIES = (
         scenario="deployed",
         violates=("safety event.reported", "safety event.order"),
     ),
-    Canary(
+    PlantedBug(
         name="partition-falls-in-step-too-early",
         breaks="A consumer skips the backlog of a partition that it has taken over.",
         module="microos.event._groups.delivery",
@@ -821,7 +821,7 @@ CANARIES = (
         scenario="events",
         violates=("safety event.reported", "safety event.order"),
     ),
-    Canary(
+    PlantedBug(
         name="resigns-while-the-thread-of-a-leader-task-runs",
         breaks="A graceful stop runs a leader task on two nodes.",
         module="microos.sync._leader_task",
@@ -831,7 +831,7 @@ CANARIES = (
         violates=("safety sync.leader_task",),
         seed=6,
     ),
-    Canary(
+    PlantedBug(
         name="renews-leases-while-the-event-loop-is-hung",
         breaks="A process that can't do any work keeps its leadership and its partitions.",
         module="microos._kernel.consensus.sessions.driver",
@@ -840,7 +840,7 @@ CANARIES = (
         scenario="hung",
         violates=("liveness sync.hung",),
     ),
-    Canary(
+    PlantedBug(
         name="reassigns-partition-before-release",
         breaks="Two consumers in a group process the same partition.",
         module="microos.event._groups.state_machine",
@@ -850,7 +850,7 @@ CANARIES = (
         violates=("safety event.overlap", "safety event.order"),
         seed=2,
     ),
-    Canary(
+    PlantedBug(
         name="removes-events-by-its-own-clock",
         breaks="Each node decides by its own clock which events are too old.",
         module="microos.event._log.local",
@@ -868,7 +868,7 @@ CANARIES = (
         scenario="short_retention",
         violates=("safety digest",),
     ),
-    Canary(
+    PlantedBug(
         name="stores-duplicate-events",
         breaks="An event that is published again with the same id is stored twice.",
         module="microos.event._log.state_machine",
@@ -878,7 +878,7 @@ CANARIES = (
         violates=("safety event.once",),
         seed=3,
     ),
-    Canary(
+    PlantedBug(
         name="writes-snapshot-before-referenced-files",
         breaks="After a crash, a node has a snapshot, but not the events that it refers to.",
         module="microos._kernel.consensus.disk.snapshots",
@@ -897,7 +897,7 @@ CANARIES = (
         scenario="stored_events",
         violates=("safety event.missing", "safety event.reported"),
     ),
-    Canary(
+    PlantedBug(
         name="allows-refresh-token-reuse",
         breaks="An old refresh token, which may have been stolen, still works.",
         module="microos.auth._state_machine",
@@ -906,7 +906,7 @@ CANARIES = (
         scenario="logins",
         violates=("safety auth.refreshed_again",),
     ),
-    Canary(
+    PlantedBug(
         name="caches-revoked-tokens",
         breaks="A node accepts a cached token although its login has been revoked.",
         module="microos.auth._tokens",
@@ -915,7 +915,7 @@ CANARIES = (
         scenario="logins",
         violates=("safety auth.revoked",),
     ),
-    Canary(
+    PlantedBug(
         name="forgets-revocations-in-snapshots",
         breaks="A node that restores a snapshot accepts tokens that were revoked before it.",
         module="microos.auth._state_machine",
@@ -924,7 +924,7 @@ CANARIES = (
         scenario="logins",
         violates=("safety auth.revoked",),
     ),
-    Canary(
+    PlantedBug(
         name="grants-a-semaphore-above-its-limit",
         breaks="A waiter gets a lock that has as many owners as its limit allows.",
         module="microos.sync._state_machine",
@@ -933,7 +933,7 @@ CANARIES = (
         scenario="shared_locks",
         violates=("safety sync.lost_after_grant",),
     ),
-    Canary(
+    PlantedBug(
         name="shares-a-lock-that-is-held-exclusively",
         breaks="A reader gets a lock although it is held exclusively.",
         module="microos.sync._state_machine",
@@ -942,7 +942,7 @@ CANARIES = (
         scenario="shared_locks",
         violates=("safety sync.lost_after_grant",),
     ),
-    Canary(
+    PlantedBug(
         name="lets-readers-overtake-a-writer",
         breaks="Shared requests are granted first, so an exclusive one may starve.",
         module="microos.sync._state_machine",
@@ -954,7 +954,7 @@ CANARIES = (
         scenario="shared_locks",
         violates=("safety sync.fifo",),
     ),
-    Canary(
+    PlantedBug(
         name="skips-keys-that-another-owner-has",
         breaks="A scan page extends past the last key that some owners returned.",
         module="microos.ring.scan",
@@ -963,7 +963,7 @@ CANARIES = (
         scenario="tests/simulation/acceptance/test_kv_operations.py::"
         "test_scan_yields_each_key_once_from_any_node_and_while_a_node_joins",
     ),
-    Canary(
+    PlantedBug(
         name="counts-only-the-last-of-several-increments",
         breaks="Batched increments are all applied to the same old value.",
         module="microos._kernel.combiner",
@@ -972,7 +972,7 @@ CANARIES = (
         scenario="tests/simulation/acceptance/test_kv_operations.py::"
         "test_counters_and_conditional_writes_are_linearizable",
     ),
-    Canary(
+    PlantedBug(
         name="writes-an-update-whose-caller-gave-up",
         breaks="An update whose function outlasts its timeout fails definitely, but is written.",
         module="microos._kernel.combiner",
@@ -981,7 +981,7 @@ CANARIES = (
         scenario="impatient",
         violates=("safety update.no_effect",),
     ),
-    Canary(
+    PlantedBug(
         name="evicts-without-tombstone",
         breaks="An evicted value leaves no tombstone, so an older replica takes its place.",
         module="microos.ring.store",
@@ -990,7 +990,7 @@ CANARIES = (
         scenario="tests/simulation/acceptance/test_kv_operations.py::"
         "test_an_evicted_value_is_not_replaced_by_an_older_one",
     ),
-    Canary(
+    PlantedBug(
         name="truncates-config-history",
         breaks="A config document cannot be rolled back to most of its versions.",
         module="microos.config._state_machine",
@@ -999,7 +999,7 @@ CANARIES = (
         scenario="features",
         violates=("safety config.history",),
     ),
-    Canary(
+    PlantedBug(
         name="skips-self-preservation",
         breaks="A node that is cut off removes the instances of all services.",
         module="microos.discovery._self_preservation",
@@ -1008,7 +1008,7 @@ CANARIES = (
         scenario="tests/unit/discovery/test_self_preservation.py::"
         "test_dead_members_are_kept_if_most_vanish_together",
     ),
-    Canary(
+    PlantedBug(
         name="continues-a-leader-task-without-its-lease",
         breaks="A block with a lock or a leadership is not cancelled when its lease ends.",
         module="microos.sync._lock",
@@ -1018,7 +1018,7 @@ CANARIES = (
         violates=("safety sync.leader_task",),
         seed=2,
     ),
-    Canary(
+    PlantedBug(
         name="lets-each-instance-accept-the-shared-rate",
         breaks="A rate limit for all instances together is not divided by their number.",
         module="microos._endpoints.protection",
@@ -1028,7 +1028,7 @@ CANARIES = (
         violates=("safety service.rate",),
         seed=2,
     ),
-    Canary(
+    PlantedBug(
         name="lets-several-callers-load-a-cached-value",
         breaks="A caller claims the load of a value that another is already loading.",
         module="microos.kv._caching.cache",
@@ -1038,7 +1038,7 @@ CANARIES = (
         violates=("safety kv.cache",),
         seed=2,
     ),
-    Canary(
+    PlantedBug(
         name="watch-misses-writes-between-waits",
         breaks="A watch ignores what the owners reported while it was not waiting.",
         module="microos.kv._memory.watches",
@@ -1047,7 +1047,7 @@ CANARIES = (
         scenario="features",
         violates=("liveness kv.watch",),
     ),
-    Canary(
+    PlantedBug(
         name="near-cache-ignores-leases",
         breaks="The near cache keeps serving hits after it has lost contact with the owners.",
         module="microos.kv._caching.near_cache",
@@ -1056,7 +1056,7 @@ CANARIES = (
         scenario="near_cached",
         violates=("safety near_cache.stale",),
     ),
-    Canary(
+    PlantedBug(
         name="near-cache-trusts-any-owner",
         breaks="A single lease suffices for a hit, even if it is from an isolated owner.",
         module="microos.kv._caching.near_cache",
@@ -1065,7 +1065,7 @@ CANARIES = (
         scenario="near_cached",
         violates=("safety near_cache.stale",),
     ),
-    Canary(
+    PlantedBug(
         name="writes-an-override-to-the-cluster",
         breaks="An update of a config value starts from the node's local override.",
         module="microos.config._value",
@@ -1074,7 +1074,7 @@ CANARIES = (
         scenario="features",
         violates=("safety config.layers", "safety exactly_once"),
     ),
-    Canary(
+    PlantedBug(
         name="leaves-deletes-out-of-the-history",
         breaks="The history of a config document lacks the versions that were deletes.",
         module="microos.config._state_machine",
@@ -1083,7 +1083,7 @@ CANARIES = (
         scenario="features",
         violates=("safety config.history",),
     ),
-    Canary(
+    PlantedBug(
         name="ignores-instance-version-changes",
         breaks="A subscription to a service does not report that an instance has a new version.",
         module="microos.discovery._instance",
@@ -1092,7 +1092,7 @@ CANARIES = (
         scenario="features",
         violates=("safety discovery.changes",),
     ),
-    Canary(
+    PlantedBug(
         name="counts-seed-entries-instead-of-nodes",
         breaks="Nodes that resolve several seeds to their own side of a partition form a cluster.",
         module="microos.raft.seed_census",
@@ -1101,7 +1101,7 @@ CANARIES = (
         scenario="tests/unit/kernel/formation/test_seed_names.py::"
         "test_ambiguous_names_form_no_cluster",
     ),
-    Canary(
+    PlantedBug(
         name="avoids-an-instance-that-fails-one-caller",
         breaks="A caller with a broken network keeps all others from an instance.",
         module="microos.router._reports",
@@ -1110,7 +1110,7 @@ CANARIES = (
         scenario="tests/unit/router/test_shared_failures.py::"
         "test_one_caller_that_cannot_reach_an_instance_does_not_keep_others_from_it",
     ),
-    Canary(
+    PlantedBug(
         name="prefers-a-saturated-local-instance",
         breaks="Calls queue in the caller's own process while other instances are idle.",
         module="microos.router._pick",
@@ -1119,7 +1119,7 @@ CANARIES = (
         scenario="tests/simulation/acceptance/test_routes.py::"
         "test_calls_stay_in_their_process_until_its_instance_is_busier_than_the_others",
     ),
-    Canary(
+    PlantedBug(
         name="reads-a-durable-bucket-without-a-barrier",
         breaks="A member that is cut off returns values that have been replaced.",
         module="microos._kernel.consensus.ask_member.queries",
@@ -1129,7 +1129,7 @@ CANARIES = (
         violates=("safety durable.linearizable",),
         seed=1,
     ),
-    Canary(
+    PlantedBug(
         name="raises-from-a-stale-durable-value",
         breaks="An update whose function raises has seen a value that was already replaced.",
         module="microos.kv._durable.bucket",
@@ -1138,7 +1138,7 @@ CANARIES = (
         scenario="tests/unit/kv/durable/test_store.py::"
         "test_updates_and_increments_are_linearizable_although_replicas_lag",
     ),
-    Canary(
+    PlantedBug(
         name="raises-without-confirming-its-read",
         breaks="An update raises without confirming what it has read.",
         module="microos._kernel.combiner",
@@ -1147,7 +1147,7 @@ CANARIES = (
         scenario="tests/unit/kv/durable/test_store.py::"
         "test_updates_and_increments_are_linearizable_although_replicas_lag",
     ),
-    Canary(
+    PlantedBug(
         name="writes-from-a-stale-durable-value",
         breaks="An update overwrites the changes that its replica hadn't received.",
         module="microos.kv._durable.bucket",
@@ -1156,7 +1156,7 @@ CANARIES = (
         scenario="tests/unit/kv/durable/test_store.py::"
         "test_updates_and_increments_are_linearizable_although_replicas_lag",
     ),
-    Canary(
+    PlantedBug(
         name="applies-an-increment-that-it-turns-away",
         breaks="An increment of a contended key counts twice.",
         module="microos.kv._durable.state_machine",
@@ -1168,7 +1168,7 @@ CANARIES = (
         scenario="tests/unit/kv/durable/test_store.py::"
         "test_updates_and_increments_are_linearizable_although_replicas_lag",
     ),
-    Canary(
+    PlantedBug(
         name="increments-a-contended-key",
         breaks="A busy durable counter starves the updates of its key.",
         module="microos.kv._durable.state_machine",
@@ -1177,7 +1177,7 @@ CANARIES = (
         scenario="tests/unit/kv/durable/test_store.py::test_a_busy_counter_starves_no_update",
         violates=("test UnavailableError", "test UncertainError"),  # It times out at either step.
     ),
-    Canary(
+    PlantedBug(
         name="compacts-the-entries-that-follow-a-snapshot-in-transfer",
         breaks="A follower on a slow link receives one snapshot after another.",
         module="microos.raft.replication",
@@ -1186,7 +1186,7 @@ CANARIES = (
         scenario="tests/unit/kernel/consensus/test_catch_up.py::"
         "test_a_node_catches_up_after_one_snapshot",
     ),
-    Canary(
+    PlantedBug(
         name="runs-a-cancelled-task",
         breaks="Cancelling a task that is queued or delayed reports success, but has no effect.",
         module="microos.task._state_machine",
@@ -1200,7 +1200,7 @@ CANARIES = (
         scenario="tasks",
         violates=("safety task.cancelled",),
     ),
-    Canary(
+    PlantedBug(
         name="lets-a-cancelled-attempt-run-on",
         breaks="A worker ignores the cancellation of a task that is running.",
         module="microos.task._worker",
@@ -1209,7 +1209,7 @@ CANARIES = (
         scenario="tasks",
         violates=("liveness task.stopped",),
     ),
-    Canary(
+    PlantedBug(
         name="releases-tasks-early",
         breaks="One due task takes those of the next second with it.",
         module="microos.task._table",
@@ -1219,7 +1219,7 @@ CANARIES = (
         violates=("safety task.early",),
         seed=1,
     ),
-    Canary(
+    PlantedBug(
         name="leaves-tasks-beside-idle-workers",
         breaks="A command assigns only one task of each function, however much capacity is free.",
         module="microos.task._state_machine",
@@ -1228,7 +1228,7 @@ CANARIES = (
         scenario="tasks",
         violates=("safety task.assignment",),
     ),
-    Canary(
+    PlantedBug(
         name="assigns-tasks-to-a-suspected-worker",
         breaks="A worker that gossip considers down keeps receiving tasks.",
         module="microos.task._worker_table",
@@ -1237,7 +1237,7 @@ CANARIES = (
         scenario="tasks",
         violates=("safety task.assignment",),
     ),
-    Canary(
+    PlantedBug(
         name="applies-a-cluster-wide-limit-to-each-worker",
         breaks="`global_concurrency` is ignored.",
         module="microos.task._worker_table",
@@ -1246,7 +1246,7 @@ CANARIES = (
         scenario="tasks",
         violates=("safety task.concurrency",),
     ),
-    Canary(
+    PlantedBug(
         name="lets-an-idle-function-save-up-its-rate",
         breaks="After a quiet period, a function's tasks start in a burst.",
         module="microos.task._worker_table",
@@ -1255,7 +1255,7 @@ CANARIES = (
         scenario="tasks",
         violates=("safety task.rate",),
     ),
-    Canary(
+    PlantedBug(
         name="unblocks-a-task-after-its-first-dependency",
         breaks="A task runs as soon as one of its dependencies has succeeded.",
         module="microos.task._dependencies",
@@ -1264,7 +1264,7 @@ CANARIES = (
         scenario="tasks",
         violates=("safety task.dependency",),
     ),
-    Canary(
+    PlantedBug(
         name="stores-a-step-of-an-earlier-attempt",
         breaks="The fencing number of a step is ignored.",
         module="microos.task._sagas",
@@ -1273,7 +1273,7 @@ CANARIES = (
         scenario="sagas",
         violates=("safety saga.stale",),
     ),
-    Canary(
+    PlantedBug(
         name="stores-a-step-of-a-cancelled-attempt",
         breaks="An attempt can still store steps and compensations after it has been cancelled.",
         module="microos.task._sagas",
@@ -1282,7 +1282,7 @@ CANARIES = (
         scenario="sagas",
         violates=("safety saga.stale",),
     ),
-    Canary(
+    PlantedBug(
         name="runs-a-stored-step-again",
         breaks="An attempt ignores the results of earlier ones.",
         module="microos.task._steps",
@@ -1291,7 +1291,7 @@ CANARIES = (
         scenario="sagas",
         violates=("safety saga.repeated",),
     ),
-    Canary(
+    PlantedBug(
         name="compensates-beside-a-cancelled-attempt",
         breaks="Compensations are released while the cancelled attempt is still running.",
         module="microos.task._state_machine",
@@ -1300,7 +1300,7 @@ CANARIES = (
         scenario="sagas",
         violates=("safety saga.early",),
     ),
-    Canary(
+    PlantedBug(
         name="releases-the-oldest-compensation-first",
         breaks="The first compensation is released instead of the last.",
         module="microos.task._sagas",
@@ -1309,7 +1309,7 @@ CANARIES = (
         scenario="sagas",
         violates=("safety saga.order",),
     ),
-    Canary(
+    PlantedBug(
         name="forgets-the-compensations-of-a-cancelled-attempt",
         breaks="The end of a cancelled attempt releases nothing.",
         module="microos.task._state_machine",
@@ -1318,7 +1318,7 @@ CANARIES = (
         scenario="sagas",
         violates=("liveness saga.unfinished",),
     ),
-    Canary(
+    PlantedBug(
         name="retries-a-compensated-task",
         breaks="A task can be retried although its steps have been undone.",
         module="microos.task._sagas",
@@ -1327,7 +1327,7 @@ CANARIES = (
         scenario="sagas",
         violates=("safety saga.changed",),
     ),
-    Canary(
+    PlantedBug(
         name="compensates-a-task-that-has-succeeded",
         breaks="Success releases the compensations instead of deleting them.",
         module="microos.task._state_machine",
@@ -1336,7 +1336,7 @@ CANARIES = (
         scenario="sagas",
         violates=("safety saga.needless",),
     ),
-    Canary(
+    PlantedBug(
         name="reports-a-failure-that-was-retried",
         breaks="A member that lags behind reports a failure although the task has been retried.",
         module="microos.task._results",
@@ -1346,7 +1346,7 @@ CANARIES = (
         "test_a_lagging_member_reports_no_outcome_that_has_been_undone",
         violates=("test RejectedError",),
     ),
-    Canary(
+    PlantedBug(
         name="reports-the-result-of-a-reused-id",
         breaks="A member that lags behind reports the result of an earlier task with the same ID.",
         module="microos.task._results",
@@ -1355,7 +1355,7 @@ CANARIES = (
         scenario="tests/unit/task/test_round_trips.py::"
         "test_a_lagging_member_reports_no_outcome_that_has_been_undone",
     ),
-    Canary(
+    PlantedBug(
         name="shows-a-worker-an-older-state",
         breaks="A member that lags behind offers a worker an attempt that is already over.",
         module="microos.task._assignments",
@@ -1364,7 +1364,7 @@ CANARIES = (
         scenario="tests/unit/task/test_round_trips.py::"
         "test_a_lagging_member_shows_a_worker_no_attempt_that_it_has_seen_end",
     ),
-    Canary(
+    PlantedBug(
         name="runs-a-task-that-it-should-hand-back",
         breaks="A task that has waited too long for a child starts without one being free.",
         module="microos.task._slots",
@@ -1373,7 +1373,7 @@ CANARIES = (
         scenario="tests/unit/task/test_assigning_ahead.py::"
         "test_kills_and_pauses_cause_no_extra_run_and_lose_no_task",
     ),
-    Canary(
+    PlantedBug(
         name="keeps-tasks-behind-a-slow-one",
         breaks="Tasks that were assigned ahead wait for a stuck worker while another is free.",
         module="microos.task._slots",
@@ -1382,7 +1382,7 @@ CANARIES = (
         scenario="tests/unit/task/test_assigning_ahead.py::"
         "test_tasks_behind_a_slow_one_move_to_another_worker_at_no_cost",
     ),
-    Canary(
+    PlantedBug(
         name="drops-a-rejected-outcome",
         breaks="A worker gives up on the outcomes in a rejected command.",
         module="microos.task._reporter",
@@ -1392,7 +1392,7 @@ CANARIES = (
         "test_a_rejected_outcome_is_retried_and_holds_up_no_other",
         violates=("test UncertainError",),
     ),
-    Canary(
+    PlantedBug(
         name="leaves-a-dead-workers-sessions-to-expire",
         breaks="The locks, partitions and tasks of a killed worker stay taken for a whole TTL.",
         module="microos._kernel.workers.sharing",
@@ -1401,7 +1401,7 @@ CANARIES = (
         scenario="shared_directory",
         violates=("liveness workers.sessions",),
     ),
-    Canary(
+    PlantedBug(
         name="ends-the-agent-between-two-workers",
         breaks="The agent stops while its server is slow to replace the workers.",
         module="microos._kernel.workers.lifetime",
@@ -1410,7 +1410,7 @@ CANARIES = (
         scenario="tests/unit/kv/memory/test_worker_restarts.py::"
         "test_the_agent_outlives_all_workers_of_a_running_server",
     ),
-    Canary(
+    PlantedBug(
         name="expects-no-new-agent",
         breaks="In-memory operations fail at once while the agent is being replaced.",
         module="microos._kernel.workers.sharing",
@@ -1420,7 +1420,7 @@ CANARIES = (
         "test_a_reload_with_other_settings_replaces_the_agent_and_keeps_the_keys",
         violates=("test NoQuorumError",),
     ),
-    Canary(
+    PlantedBug(
         name="closes-the-sessions-of-running-workers",
         breaks="When one worker dies, its siblings lose their locks while they are using them.",
         module="microos._kernel.consensus.sessions.driver",
@@ -1429,7 +1429,7 @@ CANARIES = (
         scenario="shared_directory",
         violates=("safety workers.closed",),
     ),
-    Canary(
+    PlantedBug(
         name="gives-platform-events-an-id-per-node",
         breaks="A new leader publishes the last minute's platform events a second time.",
         module="microos.monitor._platform_events",
@@ -1438,7 +1438,7 @@ CANARIES = (
         scenario="platform_events",
         violates=("safety platform.once",),
     ),
-    Canary(
+    PlantedBug(
         name="forgets-platform-events-while-following",
         breaks="The changes that a leader hasn't published when it fails are never published.",
         module="microos.monitor._platform_events",
@@ -1448,7 +1448,7 @@ CANARIES = (
         violates=("liveness platform.missing",),
         seed=26,
     ),
-    Canary(
+    PlantedBug(
         name="ranks-a-version-at-zero-like-the-others",
         breaks="A version without a share still gets tasks, partitions or leader tasks.",
         module="microos.discovery._eligibility",
@@ -1459,7 +1459,7 @@ CANARIES = (
         seed=3,
         seed_step=RELEASE_KINDS,
     ),
-    Canary(
+    PlantedBug(
         name="judges-a-canary-without-its-peers",
         breaks="The failures of a common dependency roll back a healthy canary.",
         module="microos.router._rollback",
@@ -1470,7 +1470,7 @@ CANARIES = (
         seed=5,
         seed_step=RELEASE_KINDS,
     ),
-    Canary(
+    PlantedBug(
         name="gives-up-on-an-undecodable-event-immediately",
         breaks="An event that the next version could handle becomes a dead letter.",
         module="microos.event._groups.delivery",
@@ -1481,7 +1481,7 @@ CANARIES = (
         seed=6,
         seed_step=RELEASE_KINDS,
     ),
-    Canary(
+    PlantedBug(
         name="never-tries-an-ejected-instance-again",
         breaks="An instance that has been repaired stays without calls.",
         module="microos.router._outliers",
@@ -1494,14 +1494,14 @@ CANARIES = (
     ),
 )
 
-BY_NAME = {canary.name: canary for canary in CANARIES}
+BY_NAME = {bug.name: bug for bug in PLANTED_BUGS}
 
 
 class Mutation(importlib.abc.MetaPathFinder):
     """An import hook that patches the source of one module."""
 
-    def __init__(self, canary: Canary) -> None:
-        self._canary = canary
+    def __init__(self, bug: PlantedBug) -> None:
+        self._bug = bug
 
     def find_spec(
         self,
@@ -1509,56 +1509,56 @@ class Mutation(importlib.abc.MetaPathFinder):
         path: Sequence[str] | None,
         target: ModuleType | None = None,
     ) -> importlib.machinery.ModuleSpec | None:
-        if fullname != self._canary.module:
+        if fullname != self._bug.module:
             return None
         spec = importlib.machinery.PathFinder.find_spec(fullname, path, target)
         assert spec is not None and spec.origin is not None
-        spec.loader = _Loader(fullname, spec.origin, self._canary)
+        spec.loader = _Loader(fullname, spec.origin, self._bug)
         return spec
 
 
 class _Loader(importlib.machinery.SourceFileLoader):
     """Compiles the patched source, bypassing cached bytecode."""
 
-    def __init__(self, fullname: str, path: str, canary: Canary) -> None:
+    def __init__(self, fullname: str, path: str, bug: PlantedBug) -> None:
         super().__init__(fullname, path)
-        self._canary = canary
+        self._bug = bug
 
     def get_code(self, fullname: str) -> CodeType:
         source = Path(self.path).read_text(encoding="utf-8")
-        return compile(mutated(source, self._canary), self.path, "exec", dont_inherit=True)
+        return compile(mutated(source, self._bug), self.path, "exec", dont_inherit=True)
 
 
-def mutated(source: str, canary: Canary) -> str:
+def mutated(source: str, bug: PlantedBug) -> str:
     """Return the source of a module with the planted bug.
 
     Raises:
         ValueError: The quoted text does not occur exactly once in the source.
     """
-    count = source.count(canary.text)
+    count = source.count(bug.text)
     if count != 1:
         raise ValueError(
-            f"the code quoted by planted bug {canary.name} occurs {count} times in "
-            f"{canary.module}, expected once: update the quoted code in canaries.py"
+            f"the code quoted by planted bug {bug.name} occurs {count} times in "
+            f"{bug.module}, expected once: update the quoted code in planted_bugs.py"
         )
-    return source.replace(canary.text, canary.replacement)
+    return source.replace(bug.text, bug.replacement)
 
 
-def run_seeds(canary: Canary, numbers: Iterable[int], arguments: Sequence[str]) -> dict[str, Any]:
+def run_seeds(bug: PlantedBug, numbers: Iterable[int], arguments: Sequence[str]) -> dict[str, Any]:
     """Try seeds until a run fails, and return the last outcome as a JSON-compatible dict."""
     # This import must happen after the import hook is installed.
-    scenarios = importlib.import_module("tests.simulation.sim.canary_scenarios")
+    scenarios = importlib.import_module("tests.simulation.sim.planted_bug_scenarios")
     found: dict[str, Any] = {}
     for number in numbers:
-        if "::" in canary.scenario:
+        if "::" in bug.scenario:
             # Once pytest runs, its plugins' import hooks would load the module without the bug.
-            importlib.import_module(canary.module)
-            outcome = scenarios.run_test(canary.scenario, number)
+            importlib.import_module(bug.module)
+            outcome = scenarios.run_test(bug.scenario, number)
         else:
-            outcome = getattr(scenarios, canary.scenario)(number)
+            outcome = getattr(scenarios, bug.scenario)(number)
         cause, detail = outcome.cause, outcome.detail
-        if not cause and "determinism trace" in canary.violates and "--once" not in arguments:
-            other = in_fresh_process(canary, *arguments, "--once", "--seed", str(number), salt=7)
+        if not cause and "determinism trace" in bug.violates and "--once" not in arguments:
+            other = in_fresh_process(bug, *arguments, "--once", "--seed", str(number), salt=7)
             if other["trace"] != outcome.trace:
                 cause, detail = "determinism trace", f"{outcome.trace} and {other['trace']}"
         found = {"number": number, "cause": cause, "detail": detail, "trace": outcome.trace}
@@ -1567,14 +1567,14 @@ def run_seeds(canary: Canary, numbers: Iterable[int], arguments: Sequence[str]) 
     return found
 
 
-def in_fresh_process(canary: Canary, *arguments: str, salt: int = 1) -> dict[str, Any]:
+def in_fresh_process(bug: PlantedBug, *arguments: str, salt: int = 1) -> dict[str, Any]:
     """Run this module in a new process for one planted bug; return its result.
 
     Args:
         salt: The PYTHONHASHSEED of the process.
     """
     done = subprocess.run(
-        [sys.executable, "-m", "tests.simulation.sim.canaries", canary.name, *arguments],
+        [sys.executable, "-m", "tests.simulation.sim.planted_bugs", bug.name, *arguments],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": str(salt)},
         capture_output=True,
@@ -1583,25 +1583,25 @@ def in_fresh_process(canary: Canary, *arguments: str, salt: int = 1) -> dict[str
     )
     if done.returncode != 0:
         raise RuntimeError(
-            f"{canary.name} {' '.join(arguments)} failed: {done.stdout}{done.stderr}"
+            f"{bug.name} {' '.join(arguments)} failed: {done.stdout}{done.stderr}"
         )
     found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     return found
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m tests.simulation.sim.canaries")
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation.sim.planted_bugs")
     parser.add_argument("name", choices=BY_NAME)
     parser.add_argument("--sound", action="store_true", help="run the unmodified code")
     parser.add_argument("--seed", type=int, help="run only this seed")
     parser.add_argument("--once", action="store_true", help="skip the comparison of two processes")
     options = parser.parse_args()
-    canary = BY_NAME[options.name]
+    bug = BY_NAME[options.name]
     if not options.sound:
-        sys.meta_path.insert(0, Mutation(canary))
-    numbers = canary.seeds if options.seed is None else (options.seed,)
+        sys.meta_path.insert(0, Mutation(bug))
+    numbers = bug.seeds if options.seed is None else (options.seed,)
     flags = [flag for flag, on in (("--sound", options.sound), ("--once", options.once)) if on]
-    print(json.dumps(run_seeds(canary, numbers, flags)))
+    print(json.dumps(run_seeds(bug, numbers, flags)))
 
 
 if __name__ == "__main__":

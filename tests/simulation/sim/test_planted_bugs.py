@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.sim.canaries import CANARIES, ROOT, Canary, in_fresh_process, mutated
+from tests.simulation.sim.planted_bugs import PLANTED_BUGS, ROOT, PlantedBug, in_fresh_process, mutated
 from tests.support.simulator.swarm import RELEASES
 
 COUNT_MIN = 30
@@ -16,7 +16,7 @@ COUNT_MIN = 30
 
 
 def for_each_bug() -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("canary", CANARIES, ids=lambda canary: canary.name)
+    return pytest.mark.parametrize("bug", PLANTED_BUGS, ids=lambda bug: bug.name)
 
 
 @pytest.mark.guarantee("errors", "Definite errors")
@@ -25,65 +25,65 @@ def for_each_bug() -> pytest.MarkDecorator:
 @pytest.mark.sim
 @pytest.mark.system
 @for_each_bug()
-def test_planted_bug_is_found(canary: Canary) -> None:
-    found = in_fresh_process(canary)
+def test_planted_bug_is_found(bug: PlantedBug) -> None:
+    found = in_fresh_process(bug)
 
-    assert any(fnmatchcase(found["cause"], wanted) for wanted in canary.violates), found
-    if found["number"] != canary.seed:
-        assert_unmodified_code_passes(canary, found["number"])
+    assert any(fnmatchcase(found["cause"], wanted) for wanted in bug.violates), found
+    if found["number"] != bug.seed:
+        assert_unmodified_code_passes(bug, found["number"])
 
 
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.prop
 @pytest.mark.system
-@pytest.mark.parametrize("scenario", sorted({canary.scenario for canary in CANARIES}))
+@pytest.mark.parametrize("scenario", sorted({bug.scenario for bug in PLANTED_BUGS}))
 def test_unmodified_code_passes_the_runs_that_find_planted_bugs(scenario: str, scale: int) -> None:
     """Run one seed of every scenario, or more with SCALE."""
-    found = {canary.seed: canary for canary in CANARIES if canary.scenario == scenario}
+    found = {bug.seed: bug for bug in PLANTED_BUGS if bug.scenario == scenario}
 
     for number in sorted(found)[:scale]:
         assert_unmodified_code_passes(found[number], number)
 
 
-def assert_unmodified_code_passes(canary: Canary, number: int) -> None:
-    sound = in_fresh_process(canary, "--sound", "--seed", str(number))
+def assert_unmodified_code_passes(bug: PlantedBug, number: int) -> None:
+    sound = in_fresh_process(bug, "--sound", "--seed", str(number))
     assert sound["cause"] == "", sound
 
 
 @for_each_bug()
-def test_quoted_code_occurs_once_in_its_module(canary: Canary) -> None:
-    spec = importlib.util.find_spec(canary.module)
+def test_quoted_code_occurs_once_in_its_module(bug: PlantedBug) -> None:
+    spec = importlib.util.find_spec(bug.module)
     assert spec is not None and spec.origin is not None
     source = Path(spec.origin).read_text(encoding="utf-8")
 
-    changed = mutated(source, canary)
+    changed = mutated(source, bug)
 
     assert changed != source
     compile(changed, spec.origin, "exec")
 
 
 def test_every_scenario_exists() -> None:
-    for canary in CANARIES:
-        file, _, function = canary.scenario.rpartition("::")
-        path = ROOT / (file or "tests/simulation/sim/canary_scenarios.py")
+    for bug in PLANTED_BUGS:
+        file, _, function = bug.scenario.rpartition("::")
+        path = ROOT / (file or "tests/simulation/sim/planted_bug_scenarios.py")
 
-        assert f"def {function}(" in path.read_text(encoding="utf-8"), canary.name
+        assert f"def {function}(" in path.read_text(encoding="utf-8"), bug.name
 
 
 def test_the_search_for_a_bug_in_releases_stays_with_one_kind_of_release() -> None:
-    steps = {canary.seed_step for canary in CANARIES if canary.scenario == "release"}
+    steps = {bug.seed_step for bug in PLANTED_BUGS if bug.scenario == "release"}
 
     assert steps == {len(RELEASES)}
 
 
 def test_missing_or_repeated_quoted_code_is_an_error() -> None:
-    canary = CANARIES[0]
+    bug = PLANTED_BUGS[0]
 
-    for source in ("", canary.text * 2):
+    for source in ("", bug.text * 2):
         with pytest.raises(ValueError, match="update the quoted code"):
-            mutated(source, canary)
+            mutated(source, bug)
 
 
 def test_there_are_enough_planted_bugs_with_unique_names() -> None:
-    assert len({canary.name for canary in CANARIES}) == len(CANARIES) >= COUNT_MIN
+    assert len({bug.name for bug in PLANTED_BUGS}) == len(PLANTED_BUGS) >= COUNT_MIN
