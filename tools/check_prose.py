@@ -40,6 +40,13 @@ REPLACEMENTS = {
     r"(?:the|an) own": "its own, or the local",
     r"(?<!microos\.)refusals?": "rejection, or denial",  # Endpoint names are part of the protocol.
     r"nonsense": "malformed input",
+    r"twins?": "alias, log consumer, or duplicate",
+    r"(?<!\.)tenures?": "leader period",  # The compatibility tests name the former fields.
+    r"(?:leaf's|leaf and its|sole) anchors?": "hub",
+    r"owners? (?:that )?vouch(?:es)?": "confirm",
+    r"(?:registration|instance)'s keeper": "tracker",
+    r"canary (?:bug|scenario)s?": "planted bug",
+    r"relay tokens?": "peering token",
     r"(?<= )\[(?:s|ms|µs|us|ns|B|1/s|B/s)\](?!\()": "the unit in words",
     r"(?<=\"\"\")Of (?:all|the|an?|each)": "a complete thought",
 }

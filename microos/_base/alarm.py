@@ -2,7 +2,7 @@
 
 A core's deadline changes with every message, and resetting a timer each time would cost more than
 handling the message. Instead, one task sleeps until the most recently observed deadline. The task
-is rescheduled only if the deadline has moved *earlier*, or if a spurious wakeup is imminent. For
+is rescheduled only if the deadline has moved earlier, or if a spurious wakeup is imminent. For
 example, an acknowledged probe leaves behind a stale timer that is due within milliseconds and would
 otherwise wake an idle process.
 """

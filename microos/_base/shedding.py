@@ -10,11 +10,12 @@ don't look for it. We only watch how long an endpoint's requests take, a round o
              ◀──────────────────────────────────────────────────────
                the queue has gone, or the limit costs throughput
 
-A request's *budget* is the time from its arrival to its deadline, and the *backlog* is the number
-of requests that have been admitted and haven't ended. Little's law relates the two: at a given rate
-of completions, a backlog of `rate * delay` takes `delay` seconds. Until we shed, we accept a delay
-of the whole budget and assume the best recent rate, so that a burst that can finish is left alone.
-Once we do, we accept much less, so that the requests that we take finish with time to spare.
+A request's *time budget* is the time from its arrival to its deadline, and the *backlog* is the
+number of requests that have been admitted and haven't ended. Little's law relates the two: at a
+given rate of completions, a backlog of `rate * delay` takes `delay` seconds. Until we shed, we
+accept a delay of the whole budget and assume the best recent rate, so that a burst that can finish
+is left alone. Once we do, we accept much less, so that the requests that we take finish with time
+to spare.
 
 Each endpoint is judged on its own, so a slow one never causes a quick one to be shed. Endpoints
 that share a queue all slow down, and then each sheds its part.

@@ -5,12 +5,12 @@
     send_to_group(name)  ─▶ topic of the group ────┘      ▲
     send("thumbnails")   ─▶ queue in a bucket ────────────┘ one message for each `wait`
 
-A *private* mailbox has a `!` in its name, after the address of the only process that reads it. That
+A *private mailbox* has a `!` in its name, after the address of the only process that reads it. That
 process also keeps its group memberships, so they end with the process. It has one subscription for
 each group, however many of its mailboxes are members, and a mailbox itself costs nothing while it
 is empty. That matters because Channels never says when a mailbox is no longer needed.
 
-Any process may read a *shared* mailbox, so its messages wait in a bucket. Its memberships are kept
+Any process may read a *shared mailbox*, so its messages wait in a bucket. Its memberships are kept
 by whichever processes added them.
 
 Everything but `send_to_group` is a request that its receivers reply to. A request travels as a

@@ -108,7 +108,7 @@ class ConfigVersion(msgspec.Struct, frozen=True):
 class Config(Handle):
     """The cluster's dynamic configuration, available as `node.config`. Don't instantiate it.
 
-    A *path* is a document name, optionally followed by dot-separated field names, as in
+    A path is a document name, optionally followed by dot-separated field names, as in
     `orders.limits.per_minute`. Every node holds a replica of the documents that it may read, so the
     synchronous methods do no I/O. Writes go through the Raft log; if a write is cancelled, it may
     or may not take effect.

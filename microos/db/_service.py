@@ -131,7 +131,7 @@ class ServedDatabase:
         This is None if the database uses the local clock.
         """
 
-        # A database is *verified* once the cluster has accepted its ID for this name.
+        # A database is verified once the cluster has accepted its ID for this name.
         self._id = ""
         """The ID that was last verified, or an empty string if there is none yet."""
         self._blocked_by: MicroosError | None = UnavailableError(

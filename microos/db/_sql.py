@@ -136,7 +136,7 @@ class SQLBackend(SQLConnections):
 
     def identify(self, proposed: str) -> str:
         """Return the database's ID, storing `proposed` if it has none."""
-        # Every health check calls this, to learn which database the URL leads to *now*.
+        # Every health check calls this, to learn which database the URL leads to now.
         # Look at the file first. If it were deleted while we read, we would otherwise remember that
         # it is missing, see no change from then on, and keep writing to the deleted file.
         file = self._file_identity()

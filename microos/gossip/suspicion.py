@@ -1,7 +1,7 @@
 """The suspicion timeout: how long a suspect has to refute before it is declared dead.
 
 A failed probe is weak evidence, because the probing node may itself be slow. The suspect is
-therefore given time to refute the suspicion. This timeout decreases as *other* members confirm the
+therefore given time to refute the suspicion. This timeout decreases as other members confirm the
 suspicion, from `ceiling` when there is a single accuser to `base` once the `expected` number of
 confirmations have arrived.
 

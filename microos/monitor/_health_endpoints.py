@@ -90,8 +90,8 @@ class HealthEndpoints:
         """Return whether this member may stop now, because all others are ready and will stay.
 
         A release often reaches all machines at once. If their agents stopped together, no replica
-        of the in-memory keys would be left. Each claims the turn *before* it asks the others, so of
-        two that ask at the same time, at least one sees the other's claim and backs off.
+        of the in-memory keys would be left. Each claims the turn **before** it asks the others, so
+        of two that ask at the same time, at least one sees the other's claim and backs off.
         """
         kernel = self._kernel
         running = [each.node_id for each in kernel.members.possibly_running() if not each.is_client]

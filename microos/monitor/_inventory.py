@@ -3,7 +3,7 @@
     gossip ─▶ what is running ─┬─▶ leader (`_inventory_recorder.py`) ─▶ log ─▶ what should be
                                └─▶ every node: should be, but isn't ◀──────────┘
 
-Gossip decides *whether* something is down, so outages are reported without a quorum. The log
+Gossip decides whether something is down, so outages are reported without a quorum. The log
 supplies the names, and the time at which an outage began, which therefore outlive every process. It
 has one entry per service rather than per instance, so restarting instances writes nothing.
 

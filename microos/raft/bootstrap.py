@@ -5,7 +5,7 @@ which run single-decree Paxos to choose the cluster's ID and initial voters. `se
 identifies them, so that any two proposers have an acceptor in common, whatever their DNS responses
 are. A chosen value is therefore never lost.
 
-The vote must be unanimous. A majority would be enough to choose one *new* cluster, but the seed
+The vote must be unanimous. A majority would be enough to choose one new cluster, but the seed
 that is silent may be the one that holds an existing cluster's data. Only a node without a cluster
 runs this protocol, so its vote also says that it is empty.
 

@@ -8,8 +8,8 @@ built at the end of the turn. This coalesces proposals, responses and commit ind
 message per follower.
 
 An entry is committed once it is replicated on a majority of the voters, provided that it belongs to
-the leader's *current* term. Entries from earlier terms are committed indirectly, along with such an
-entry (figure 8 of the Raft paper).
+the leader's **current** term. Entries from earlier terms are committed indirectly, along with such
+an entry (figure 8 of the Raft paper).
 
 A follower that receives a snapshot also needs everything that is written during the transfer, so
 compaction spares those entries (`retain`). Otherwise, a follower on a slow link would receive one

@@ -4,7 +4,7 @@
                differences, until enough sources have been counted
     compare    periodically compare all slots shared with one other owner; pull the differences
     hand over  this node no longer owns a slot: write what the owners lack to them, then drop it
-    purge      remove old tombstones, once *every* owner has them
+    purge      remove old tombstones, once every owner has them
 
 A source replica counts toward a fill if it is in sync and its owner has seen the slot's latest
 ownership change. With N owners and a write quorum of W, every acknowledged write is stored on at

@@ -19,7 +19,7 @@ A write that was rejected by one owner may have been stored by another. The oper
 records the ballots of its previous attempts, so that a retry doesn't reapply a write that has
 already taken effect.
 
-An *update* is a read-modify-write whose new value is computed on the requesting node. It consists
+An update is a read-modify-write whose new value is computed on the requesting node. It consists
 of two requests: a read, which runs the prepare phase and returns the current entry, and a write,
 which carries the new value and reuses the read's ballot. Between the two requests, the front of the
 key's queue is reserved so that no other conditional write can intervene.

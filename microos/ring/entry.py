@@ -18,7 +18,7 @@ An entry is *renewed* when a conditional operation rewrites it under a new ballo
 replicate it to a quorum (`conditional_write.py`). Replicas order a renewed entry by its ballot, but
 applications still see the original version.
 
-The *keeps expiry* flag marks an update that preserves the key's expiry. The coordinator copies the
+The "keeps expiry" flag marks an update that preserves the key's expiry. The coordinator copies the
 expiry from the value being replaced and clears the flag, so that network delays can't extend the
 key's TTL.
 

@@ -9,7 +9,7 @@
 
 A replica set lists a slot's owners in order of preference. An owner is a single *boot* (process
 lifetime) of a node. A node loses its in-memory data when it restarts, so the new process is treated
-as a different owner. A slot that is migrating is called *joint*, and operations on it need a quorum
+as a different owner. A slot that is migrating is a *joint slot*, and operations on it need a quorum
 in both the current and the next replica set (`quorum.py`).
 
 `Ring` is immutable and is replaced on every change. The underlying replicated state and the

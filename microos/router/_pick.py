@@ -22,7 +22,7 @@ picked only when no other candidate is left, and instances whose nodes are suspe
 the last resort.
 
 A call to the caller's own process needs no network, so that instance is picked without scoring
-unless it is suspect, slow or *busier*: running at least one call more than 1.25 × the calls of some
+unless it is suspect, slow or busier: running at least one call more than 1.25 × the calls of some
 other instance. The margin absorbs the noise in load reports. Reports fade, so a busy local instance
 keeps sending a few calls elsewhere, and their responses reveal whether the others are busy too.
 

@@ -62,7 +62,7 @@ class TrafficSplit:
         """Sorts overlapping splits by precedence: most conditions first, and then by name."""
 
         self.shares = dict(sorted(shares.items()))
-        """The share of each *rule* (a version or label). They are sorted by rule, so that every
+        """The share of each rule (a version or label). They are sorted by rule, so that every
         node assigns keys the same way.
         """
         lowest_first = sorted(self.shares, key=lambda rule: self.shares[rule])

@@ -8,8 +8,8 @@ An attempt reports its outcome directly to the load balancer and the circuit bre
 were implemented as ordinary middleware, it wouldn't see timeouts imposed by outer middleware
 (moleculer#1202).
 
-Whether an instance *responds* is a matter for the balancer and the circuit breaker. Whether it
-*works* is only known once the result has been decoded. `RoutedAttempt.record_outcome` then gives
+Whether an instance responds is a matter for the balancer and the circuit breaker. Whether it
+works is only known once the result has been decoded. `RoutedAttempt.record_outcome` then gives
 that one outcome to the metrics, to outlier detection and to canary analysis.
 """
 

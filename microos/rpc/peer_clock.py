@@ -3,7 +3,7 @@
 A call carries the time remaining until its deadline, but that value doesn't account for time spent
 in the caller's outbox or in the socket buffer of a suspended callee. Each call therefore also
 carries a send timestamp from the caller's monotonic clock, and the callee tracks the smallest
-*offset* (arrival time minus send time) observed so far.
+clock offset (arrival time minus send time) observed so far.
 
 If a call's offset is close to that minimum, the call wasn't delayed and is started immediately. A
 larger offset doesn't necessarily indicate a delay, because the clocks may have drifted or the

@@ -2,7 +2,7 @@
 
     incoming ─▶ arguments ─▶ middleware ─▶ handler ─▶ result ─▶ bytes
 
-An error must accurately describe the caller's *own* request, so only the following errors are sent
+An error must accurately describe the caller's own request, so only the following errors are sent
 to the caller unchanged:
 
 - a microos error about the request itself, such as invalid arguments (`mark_as_request_error`);

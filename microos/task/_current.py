@@ -169,7 +169,7 @@ class CurrentTask(Handle):
     ) -> Coroutine[Any, Any, None]:
         """Register a compensation to run if this task fails permanently, expires or is cancelled.
 
-        Register it *before* the step that it undoes, and let it cope with a step that never ran.
+        Register it **before** the step that it undoes, and let it cope with a step that never ran.
         Compensations run one at a time, latest first, once this task's last attempt has ended.
 
         Await this in an `async def` task, but not in a `def` task. If you cancel the call, the

@@ -19,9 +19,9 @@ a single run of a single process, so nonces never repeat, whereas a shared key w
 would approach GCM's limit of 2^32 packets within a month. Anyone who holds a cluster key can
 impersonate any node.
 
-A stored value is encrypted with AES-256-GCM too. Its associated data is its *context*: the value's
-purpose and location, such as `("signing key", key_id)`. A ciphertext that is moved elsewhere
-therefore fails authentication.
+A stored value is encrypted with AES-256-GCM too. Its associated data is its *encryption context*:
+the value's purpose and location, such as `("signing key", key_id)`. A ciphertext that is moved
+elsewhere therefore fails authentication.
 
 A subkey is cached only after a packet from its sender has been authenticated, so a packet from an
 outsider costs one key derivation and no memory. `cryptography` is imported when the first `Keyring`

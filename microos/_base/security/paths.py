@@ -1,8 +1,8 @@
 """Decides whether a file or directory may determine what this process runs, or whom it trusts.
 
 Requiring that we own it, as git does, would break containers and deployments, where files often
-belong to the host's user or to a deploy user. Somebody has *given* that user the place, however.
-What we reject is a place that anyone could have *taken*, such as a name in /tmp. Linux applies the
+belong to the host's user or to a deploy user. Somebody has given that user the place, however.
+What we reject is a place that anyone could have taken, such as a name in /tmp. Linux applies the
 same rule to symlinks (`fs.protected_symlinks`).
 """
 

@@ -1,7 +1,7 @@
 """Lets a tool that lacks the application's types mask the secrets in a stored value.
 
-A `SecretStr` is encoded as an ordinary string. Whoever stores one can add a *marker*, which lists
-the digests of the scalars to mask, and leaves the value's own encoding as it is:
+A `SecretStr` is encoded as an ordinary string. Whoever stores one can add a *secret marker*, which
+lists the digests of the scalars to mask, and leaves the value's own encoding as it is:
 
     {"$microos.secrets": [DIGESTS, VALUE]}
 

@@ -33,7 +33,7 @@ Batches are atomic: a batch is valid only if all of its records are. Batch n + 1
 zero-filled space, and not until the fsync of batch n has returned, so power loss can affect only
 the last batch. The unwritten part of that batch reads as zeros, either from some offset to the end
 of the batch or in whole sectors. Such a batch is a *torn write*, and was never acknowledged. Any
-other invalid data is *corruption*.
+other invalid data is corruption.
 
 The salt invalidates leftover records from other segments. Each record header has its own CRC, so
 recovery can trust the length field even if the payload is invalid. The nonzero last byte shows

@@ -1,6 +1,6 @@
 """Tells publishers who subscribes to what, which NATS calls *interest propagation*.
 
-Each process that publishes or subscribes sends its subscriptions directly to its *peers*, and keeps
+Each process that publishes or subscribes sends its subscriptions directly to its peers, and keeps
 a copy of theirs. Neither gossip nor the Raft log is involved, so no quorum is needed.
 
     subscriber ── added and removed subscriptions ─▶ publisher

@@ -51,8 +51,8 @@ STOP_DELAY_MAX = 1.0
 class DurableExpiry:
     """Drives the expiry of durable keys on a node that stores the Raft log.
 
-    A *reading* is a command that records this node's wall clock against the TTL clock. After a
-    restart, the difference from the last reading tells how long the cluster was down.
+    A *clock reading* is a command that records this node's wall clock against the TTL clock. After
+    a restart, the difference from the last reading tells how long the cluster was down.
     """
 
     def __init__(self, kernel: Kernel, state_machine: DurableStateMachine) -> None:

@@ -8,7 +8,7 @@ leader measures its gap, and commits it in a `ResumeTtlClock` command:
     the leader has restarted                ─▶ its wall clock, compared with its last reading
 
 Log time itself must keep pausing. Event retention, deduplication and revocation lists remember
-things for *at least* some time, and a wrong wall clock must not make them forget.
+things for at least some time, and a wrong wall clock must not make them forget.
 
 Invariants:
 

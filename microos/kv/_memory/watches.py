@@ -11,7 +11,7 @@ those owners, so the watcher doesn't need to detect that an owner has failed or 
 After any error, the stream is reopened and the owner reports the current entry header of every
 watched key. This ensures that no change is missed, without rereading unchanged keys.
 
-The near cache (`_caching/near_cache.py`) also needs to know that a key has *not* changed. A poll
+The near cache (`_caching/near_cache.py`) also needs to know that a key has not changed. A poll
 that leaves nothing unreported proves this up to the time at which the poll was sent, and so renews
 the stream's *lease*.
 """

@@ -1,7 +1,7 @@
 """The dynamic configuration that Traefik's HTTP provider polls.
 
-A service only says *that* it wants to be served. If it could write its own rule, as it can with
-Traefik's other providers, the right to register one name would let it take anyone's requests.
+A service only asks to be served, and has no say in how. If it could write its own rule, as it can
+with Traefik's other providers, the right to register one name would let it take anyone's requests.
 
 Source: https://doc.traefik.io/traefik/reference/install-configuration/providers/others/http/
 """
