@@ -42,7 +42,7 @@ REPLACEMENTS = {
     r"nonsense": "malformed input",
     r"twins?": "alias, log consumer, or duplicate",
     r"(?<!\.)tenures?": "leader period",  # The compatibility tests name the former fields.
-    r"(?:leaf's|leaf and its|sole) anchors?": "hub",
+    r"(?:leaf's|leaf and its|sole) anchors?": "uplink",
     r"owners? (?:that )?vouch(?:es)?": "confirm",
     r"(?:registration|instance)'s keeper": "tracker",
     r"canary (?:bug|scenario)s?": "planted bug",

@@ -147,7 +147,7 @@ def write_at(descriptor: int, buffers: Sequence[memoryview], offset: int) -> int
     return os.pwrite(descriptor, b"".join(buffers), offset)
 
 
-def mount_instance(path: str) -> int:
+def mount_id(path: str) -> int:
     """Return a number that changes if a file's file system is mounted anew, or 0 if there is none.
 
     ext4, XFS and some others create a directory in sysfs at that time, but not for a bind mount.

@@ -206,8 +206,8 @@ class NodeTransport:
         local = self._local
         if not self._address_book.is_leaf(node_id):
             return None
-        hubs = self.gossip.core.hubs(node_id)
-        mediators = [hub_id for hub_id in hubs if hub_id != local.node_id]
+        uplinks = self.gossip.core.uplinks(node_id)
+        mediators = [uplink_id for uplink_id in uplinks if uplink_id != local.node_id]
         own_address = None if self._address_book.is_leaf(local.node_id) else local.address
         return await self._rendezvous.dial(address, node_id, mediators, own_address)
 

@@ -453,9 +453,9 @@ class Gossip:
             return []
         return [entry.node_id for entry in state.table.live_entries() if entry is not state.me]
 
-    def hubs(self, leaf_id: NodeId) -> list[NodeId]:
+    def uplinks(self, leaf_id: NodeId) -> list[NodeId]:
         """Return the nodes to which a leaf keeps links."""
-        return self._state.table.hubs(leaf_id)
+        return self._state.table.uplinks(leaf_id)
 
     def may_seeds_have_moved(self) -> bool:
         """Return whether the seeds' names should be resolved again without the usual delay."""

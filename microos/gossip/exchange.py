@@ -98,7 +98,7 @@ class StateExchange:
 
         self._merge(push.records, sender, node_id, now)
         if state.me.is_leaf:
-            self._prober.open_monitor_links()  # The new members may include our hubs.
+            self._prober.open_monitor_links()  # The new members may include our uplinks.
         if push.needs_reply:
             self.push_pull(node_id, needs_reply=False)
 
@@ -115,7 +115,7 @@ class StateExchange:
         """Turn away a joining node whose name another member holds, and check on that member."""
         rejection = JoinRejection("name", holder.address.host, holder.address.port)
         self._state.out.stream(node_id, rejection)
-        # The name is often still held by a previous instance of the joining node that crashed.
+        # The name is often still held by a previous process of the joining node that crashed.
         if holder is not self._state.me:
             self._prober.investigate(holder, now)
 

@@ -55,7 +55,7 @@ class GracefulLeave:
                 state.send(entry, state.own_announcement())
 
     def _notify_leaves(self) -> None:
-        """Tell the leaves directly, because they may have no other hub to hear it from."""
+        """Tell the leaves directly, because they may have no other uplink to hear it from."""
         state = self._state
         for node_id in state.table.leaves:
             if node_id in state.linked:

@@ -13,7 +13,7 @@ members ordered by the xxh64 hash of their node IDs. Each member monitors its tw
 ring.
 
 A client that serves nothing is a *leaf*. It may be behind NAT, so its address means nothing and it
-stays out of the ring. Instead, it keeps links to its *hubs*, which every node derives from the
+stays out of the ring. Instead, it keeps links to its *uplinks*, which every node derives from the
 table. They monitor the leaf and exchange updates with it.
 
 Source: Das, Gupta, Motivala, "SWIM" (DSN 2002), §4.2; memberlist, state.go.
@@ -60,7 +60,7 @@ CLIENT = "client"
 LEAF = "leaf"
 """The value of the `CLIENT` label until the client first announces a service that can be called."""
 
-HUBS = 3
+UPLINKS = 3
 """The number of nodes to which a leaf keeps a link."""
 
 OBSERVER = "observer"
@@ -285,9 +285,9 @@ class GossipTable:
         self.leaves: dict[NodeId, None] = {}
         """The live leaves."""
         self._recent_records: deque[bytes] = deque(maxlen=16)
-        self._hub_candidates: list[RingPosition] | None = None
-        """The part of the ring from which hubs are chosen, computed on demand."""
-        self._leaves_by_hub: dict[NodeId, list[NodeId]] = {}
+        self._uplink_candidates: list[RingPosition] | None = None
+        """The part of the ring from which uplinks are chosen, computed on demand."""
+        self._leaves_by_uplink: dict[NodeId, list[NodeId]] = {}
         """The cached results of `leaves_of`."""
         self.dead = 0
         """The number of dead members, not counting those that left."""
@@ -384,7 +384,7 @@ class GossipTable:
         belongs_in_ring = entry.is_live and not entry.is_leaf
         belongs_in_leaves = entry.is_live and entry.is_leaf
         if belongs_in_ring == was_in_ring and belongs_in_leaves == was_in_leaves:
-            return  # The cached hubs stay valid.
+            return  # The cached uplinks stay valid.
 
         if was_in_ring:
             del self.ring[index]
@@ -394,9 +394,9 @@ class GossipTable:
             self.ring.insert(index, position)
         if belongs_in_leaves:
             self.leaves[entry.node_id] = None
-        # Any leaf may have different hubs now, so drop the caches.
-        self._hub_candidates = None
-        self._leaves_by_hub = {}
+        # Any leaf may have different uplinks now, so drop the caches.
+        self._uplink_candidates = None
+        self._leaves_by_uplink = {}
 
     def invalidate(self, entry: MemberEntry) -> None:
         """Invalidate the cached snapshot after a change that doesn't affect the digest."""
@@ -429,14 +429,14 @@ class GossipTable:
         for _, node_id in self.ring:
             yield self.entries[node_id]
 
-    def hubs(self, leaf_id: NodeId, count: int = HUBS) -> list[NodeId]:
-        """Return a leaf's hubs: the members that follow it in the ring.
+    def uplinks(self, leaf_id: NodeId, count: int = UPLINKS) -> list[NodeId]:
+        """Return a leaf's uplinks: the members that follow it in the ring.
 
         Observers and clients only stand in if no other member is alive, because they come and go.
         """
-        if self._hub_candidates is None:
-            self._hub_candidates = self._stable_positions() or list(self.ring)
-        candidates = self._hub_candidates
+        if self._uplink_candidates is None:
+            self._uplink_candidates = self._stable_positions() or list(self.ring)
+        candidates = self._uplink_candidates
         start = bisect_left(candidates, _ring_position(leaf_id))
         count = min(count, len(candidates))
         return [candidates[(start + step) % len(candidates)].node_id for step in range(count)]
@@ -450,12 +450,12 @@ class GossipTable:
         return stable
 
     def leaves_of(self, node_id: NodeId) -> list[NodeId]:
-        """Return a hub's leaves. Cost: O(leaves) after a change, else O(1)."""
-        if node_id not in self._leaves_by_hub:
-            self._leaves_by_hub[node_id] = [
-                leaf_id for leaf_id in self.leaves if node_id in self.hubs(leaf_id)
+        """Return an uplink's leaves. Cost: O(leaves) after a change, else O(1)."""
+        if node_id not in self._leaves_by_uplink:
+            self._leaves_by_uplink[node_id] = [
+                leaf_id for leaf_id in self.leaves if node_id in self.uplinks(leaf_id)
             ]
-        return self._leaves_by_hub[node_id]
+        return self._leaves_by_uplink[node_id]
 
     def at_address(self, address: Address) -> list[MemberEntry]:
         """Return the alive and suspect members that listen at `address`."""

@@ -5,7 +5,7 @@ whose connection broke. Failed probes are reported to `updates.py`, which decide
 state.
 
 A probe falls back to the link, and a member that responds only there is pinged both ways until UDP
-reaches it again. A leaf and its hubs only use their links, and nobody else probes a leaf.
+reaches it again. A leaf and its uplinks only use their links, and nobody else probes a leaf.
 
 Source: SWIM (DSN 2002), §3.1; Lifeguard (arXiv:1707.00788).
 """
@@ -19,7 +19,7 @@ from typing import NamedTuple, Protocol
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip import diagnostics, evidence
 from microos.gossip.evidence import FailureEvidence
-from microos.gossip.members import HUBS, MemberEntry, MemberState
+from microos.gossip.members import UPLINKS, MemberEntry, MemberState
 from microos.gossip.messages import (
     DeadNotice,
     EvidenceKind,
@@ -50,9 +50,9 @@ INDIRECT_PROBES_MAX = 256
 """Maximum number of concurrent probes on behalf of other nodes. Further requests are ignored."""
 
 LEAF_SILENCE = 1.5
-"""Probe intervals without a message from a leaf after which its hub probes it."""
+"""Probe intervals without a message from a leaf after which its uplink probes it."""
 
-SOLE_HUB_INTERVAL = 2.0
+SOLE_UPLINK_INTERVAL = 2.0
 """The fewest seconds between the probes of a leaf that has no other member to fail over to."""
 
 OUTAGE_MEMORY = 300.0
@@ -127,7 +127,7 @@ class Prober:
             return
         self.open_monitor_links()
         if state.me.is_leaf:
-            self._probe_quietest_hub(now)
+            self._probe_quietest_uplink(now)
         else:
             self._probe_silent_leaves(now)
             self._probe_next_member(now)
@@ -135,15 +135,15 @@ class Prober:
     def _leaf_interval(self) -> float:
         """Return the seconds between a leaf's probes."""
         interval = self._state.settings.probe_interval
-        has_sole_hub = len(self._state.table.ring) == 1
-        return max(interval, SOLE_HUB_INTERVAL) if has_sole_hub else interval
+        has_sole_uplink = len(self._state.table.ring) == 1
+        return max(interval, SOLE_UPLINK_INTERVAL) if has_sole_uplink else interval
 
     def _silence_of(self, leaf: MemberEntry, now: float) -> float:
         """Return the seconds since a leaf's last message, less what its slower probing explains."""
         excused = self._leaf_interval() - self._state.settings.probe_interval
         return now - leaf.heard_at - excused
 
-    def _probe_quietest_hub(self, now: float) -> None:
+    def _probe_quietest_uplink(self, now: float) -> None:
         entries = self._state.table.entries
         idle = [
             entries[node_id] for node_id in self.monitor_links if node_id not in self._seq_by_target
@@ -202,7 +202,7 @@ class Prober:
         """Probe a member, or upgrade the purpose of its pending probe."""
         assert entry is not self._state.me
         if not self._may_judge(entry):
-            return  # Only a leaf's hubs probe it.
+            return  # Only a leaf's uplinks probe it.
         pending_seq = self._seq_by_target.get(entry.node_id)
         if pending_seq is None:
             self._start_probe(entry, purpose, now)
@@ -247,7 +247,7 @@ class Prober:
     def _may_judge(self, entry: MemberEntry) -> bool:
         """Return whether this node's failure to reach a member would mean anything."""
         table = self._state.table
-        return not entry.is_leaf or self._state.me.node_id in table.hubs(entry.node_id)
+        return not entry.is_leaf or self._state.me.node_id in table.uplinks(entry.node_id)
 
     def ping_member(
         self, seq: int, entry: MemberEntry, now: float, *, over_link: bool = False
@@ -311,7 +311,7 @@ class Prober:
         if target.is_leaf:
             return  # We have already pinged it over its link, and only the leaf can open another.
         if state.me.is_leaf:
-            # A NAT may have dropped the links to our hubs, and only this end can replace them.
+            # A NAT may have dropped the links to our uplinks, and only this end can replace them.
             state.out.overdue += self.monitor_links
 
         has_link = state.linked.get(probe.node_id) == probe.boot
@@ -331,11 +331,11 @@ class Prober:
         if not state.involves_leaf(target):
             return helpers
 
-        # A leaf may be cut off from all of its hubs, so also ask the members that follow them in
+        # A leaf may be cut off from all of its uplinks, so also ask the members that follow them in
         # the ring. Those can only ping the leaf once it has opened a link to them. It does so to
         # send its own requests, which is why both ends must choose the same members.
         leaf = target if target.is_leaf else state.me
-        for node_id in state.table.hubs(leaf.node_id, count=2 * HUBS):
+        for node_id in state.table.uplinks(leaf.node_id, count=2 * UPLINKS):
             nearby = state.table.entries[node_id]
             if self._can_help(nearby, target) and nearby not in helpers:
                 helpers.append(nearby)
@@ -731,9 +731,9 @@ class Prober:
             self._state.timers.cancel(("evidence_dial", node_id))
 
     def verifiers(self, entry: MemberEntry) -> list[NodeId]:
-        """Return the members that verify a suspicion: the suspect's predecessors or hubs."""
+        """Return the members that verify a suspicion: the suspect's predecessors or uplinks."""
         if entry.is_leaf:
-            return self._state.table.hubs(entry.node_id)
+            return self._state.table.uplinks(entry.node_id)
         return self._state.table.predecessors(entry.node_id, self._state.settings.verifiers)
 
     def verify(self, entry: MemberEntry, kind: EvidenceKind, now: float) -> None:

@@ -135,15 +135,15 @@ class RecordFetcher:
         return is_ahead_of_ours and is_recent
 
     def _fallback(self, owner: NodeId) -> NodeId:
-        """Return the owner, or a hub if either node is a leaf and they have no link."""
+        """Return the owner, or an uplink if either node is a leaf and they have no link."""
         state = self._state
         leaf = state.me if state.me.is_leaf else state.table.entries[owner]
         if owner in state.linked or not leaf.is_leaf:
             return owner
-        hubs = [
-            hub for hub in state.table.hubs(leaf.node_id) if hub != state.me.node_id
+        uplinks = [
+            uplink for uplink in state.table.uplinks(leaf.node_id) if uplink != state.me.node_id
         ]
-        return state.random.choice(hubs) if hubs else owner
+        return state.random.choice(uplinks) if uplinks else owner
 
     def _has_room(self, size: int, now: float) -> bool:
         """Return whether a record of `size` bytes fits in the memory budget.

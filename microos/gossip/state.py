@@ -9,7 +9,7 @@ core ──▶ Prober          detects failures through probes, indirect probes 
             └────────▶ GossipState: table, timers, broadcast queue, outbox, incarnation
 
 Updates spread by UDP gossip. Where that can't work, each update is also *flooded*: sent once over a
-few links, which need no retransmission. Those are the links between a leaf and its hubs and,
+few links, which need no retransmission. Those are the links between a leaf and its uplinks and,
 while UDP is blocked, the links to the monitored members and to a few random others.
 """
 
@@ -282,7 +282,7 @@ class GossipState:
             if not (isinstance(message, UserState) and message.is_direct):
                 self.queue.put(subject, encode(message))
         elif not self._is_own_news(subject, message):
-            return  # A leaf has heard everything else from its hubs.
+            return  # A leaf has heard everything else from its uplinks.
         self._unflooded[subject] = message
         if self.timers.due_at(("eager", "")) is None:
             self.timers.set(("eager", ""), now + self.settings.eager_delay)
@@ -319,7 +319,7 @@ class GossipState:
     def monitored(self) -> list[NodeId]:
         """Return the members that this node keeps a link to, and probes most often."""
         if self.me.is_leaf:
-            return self.table.hubs(self.me.node_id)
+            return self.table.uplinks(self.me.node_id)
         return self.table.successors(self.me.node_id, count=2)
 
     def blocked_peers(self) -> list[NodeId]:
@@ -402,7 +402,7 @@ class GossipState:
     def pick(self, count: int, usable: Callable[[MemberEntry], bool]) -> list[MemberEntry]:
         """Return up to `count` random live peers that satisfy `usable`.
 
-        Leaves are never picked, and a leaf only picks its hubs.
+        Leaves are never picked, and a leaf only picks its uplinks.
         """
         if self.me.is_leaf:
             return self._pick_among(self.monitored(), count, usable)

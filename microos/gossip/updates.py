@@ -471,10 +471,10 @@ class UpdateHandler:
         return suspicion
 
     def _count_probers(self, suspect: MemberEntry) -> int:
-        """Count the members that can probe a suspect: a leaf's hubs, or the rest of the ring."""
+        """Count the members that can probe a suspect: a leaf's uplinks, or the rest of the ring."""
         table = self._state.table
         if suspect.is_leaf:
-            return len(table.hubs(suspect.node_id))
+            return len(table.uplinks(suspect.node_id))
         is_in_ring = suspect.is_live
         return len(table.ring) - 1 if is_in_ring else len(table.ring)
 

@@ -68,7 +68,7 @@ NEXT_DIGEST = 1
 """The same after the commit in progress, because the writer may be killed on either side of it."""
 FILE_IDENTITY = 2
 LOCK_IDENTITY = 3
-MOUNT_INSTANCE = 4
+MOUNT_ID = 4
 IS_DAMAGED = 5
 """Set by a reader that has found a wrong checksum."""
 
@@ -216,7 +216,7 @@ class LmdbWriter:
             self._file = on_failure.enter_context(path.open("rb", buffering=0))
             self._statuses = self._stat_files()
             platform.tag_in_memory(self._file.fileno())
-            self._state[MOUNT_INSTANCE] = platform.mount_instance(self._path)
+            self._state[MOUNT_ID] = platform.mount_id(self._path)
             # Readers stay away until now, so that none can be paused while we wait for its lock.
             self._state[FILE_IDENTITY] = _identity_of(self._path)
             self._state[LOCK_IDENTITY] = _identity_of(self._path + LOCK_SUFFIX)
@@ -404,9 +404,9 @@ def _require_live_writer(path: str) -> None:
 
 
 def _has_stayed_mounted(path: str, state: memoryview) -> bool:
-    instance = platform.mount_instance(path)
-    if instance and state[MOUNT_INSTANCE]:
-        return instance == state[MOUNT_INSTANCE]
+    mount_id = platform.mount_id(path)
+    if mount_id and state[MOUNT_ID]:
+        return mount_id == state[MOUNT_ID]
     # This works on any file system, but the tag also goes when the kernel shrinks its caches.
     return not platform.has_lost_tag(path)
 

@@ -28,7 +28,7 @@ background, because cancelling a write would leave its outcome unknown and take 
 
 In a slow store, a claim can use up so much of its caller's time that the load is cancelled. If each
 caller started over, the value would never be stored, and their writes would keep the store slow. So
-while the cluster is slow, an unused claim is kept briefly, as a *spare* for the node's next caller.
+while the cluster is slow, an unused claim is kept briefly, as a spare for the node's next caller.
 
 A store whose replicas have just crashed doesn't fail, but stays silent. Inside a handler, each step
 therefore gets only part of the time that is left, so that the caller can still load and respond.

@@ -1,4 +1,4 @@
-"""How gossip treats leaves: their hubs, and their promotion to the probe ring."""
+"""How gossip treats leaves: their uplinks, and their promotion to the probe ring."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def test_a_client_with_a_bad_network_discredits_nobody_and_recovers() -> None:
         await start_client(cluster, 5)
         await cluster.ready()
         client_id = cluster[5]._kernel.node_id
-        hubs = cluster[0]._kernel.members.gossip.core.hubs(client_id)
-        first, second, _ = (n for n in range(5) if cluster[n].id in hubs)
+        uplinks = cluster[0]._kernel.members.gossip.core.uplinks(client_id)
+        first, second, _ = (n for n in range(5) if cluster[n].id in uplinks)
 
         cluster.break_link(5, first)
         cluster.break_link(5, second, "reset")
         await cluster.sleep(30.0)
         assert not noted(cluster, "gossip.died")
-        # If the third hub lacks the record yet, the client tries its owner before it asks again.
+        # If the third uplink lacks the record yet, the client tries its owner before it asks again.
         await announce_to_all(cluster, first, "billing", 20.0)
 
         cluster.partition([5], range(5))
@@ -39,14 +39,14 @@ def test_a_client_with_a_bad_network_discredits_nobody_and_recovers() -> None:
     run_cluster(scenario, 6, first=5)
 
 
-def test_a_client_that_reaches_none_of_its_hubs_stays_alive_and_informed() -> None:
+def test_a_client_that_reaches_none_of_its_uplinks_stays_alive_and_informed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         cluster.deny_inbound(5)
         await start_client(cluster, 5)
         await cluster.ready()
-        hubs = cluster[0]._kernel.members.gossip.core.hubs(cluster[5]._kernel.node_id)
-        unreachable = [n for n in range(5) if cluster[n].id in hubs]
+        uplinks = cluster[0]._kernel.members.gossip.core.uplinks(cluster[5]._kernel.node_id)
+        unreachable = [n for n in range(5) if cluster[n].id in uplinks]
 
         cluster.partition([5], unreachable)
         await cluster.sleep(20.0)
