@@ -495,11 +495,12 @@ def stateful_descriptors() -> dict[int, str]:
 
 
 def _is_stateful(descriptor: int) -> bool:
+    """Return whether two processes that share a descriptor would disturb each other."""
     mode = os.fstat(descriptor).st_mode
     if file_modes.S_ISSOCK(mode):
         was_blocking = os.get_blocking(descriptor)
         with socket.socket(fileno=os.dup(descriptor)) as copy:
-            os.set_blocking(descriptor, was_blocking)  # A default timeout has just changed that.
+            os.set_blocking(descriptor, was_blocking)  # `socket()` may have made it non-blocking.
             return copy.type != socket.SOCK_DGRAM  # syslog and StatsD only send.
     is_output = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
     return not (is_output or file_modes.S_ISCHR(mode) or file_modes.S_ISDIR(mode))

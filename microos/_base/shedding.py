@@ -273,6 +273,7 @@ class LoadShedder:
         return now < self._timed_out_at + SLOW_SHARE * budget
 
     def _extends_streak(self, request: Admission, latency: float, is_finished: bool) -> bool:
+        """Return whether a slow request suggests a full machine, although its backlog is short."""
         is_thin = request.backlog < 2 * ROUND_REQUESTS
         # A request that succeeds after its budget is probably a long poll.
         is_delayed = 0 < 2 * self._usual < latency < request.budget
@@ -305,11 +306,12 @@ class LoadShedder:
 
     def _begin_shedding(self, now: float, budget: float) -> None:
         if budget < self._budget / 2:
-            return  # This caller is much less patient than the others, who may all be in time.
+            return  # One impatient caller mustn't impose a limit on others who would be in time.
         self._rate = min(_drain_rate([each]) for each in self._rounds[-2:])
         self._overload = _Overload(now)
 
     def _look_for_queue(self) -> None:
+        """Estimate the queueing delay (0 without a queue) and the rate at which it drains."""
         self._delay = 0.0
         recent = self._rounds[-2:]
         latency = min(each.latency for each in recent)
@@ -346,6 +348,7 @@ class LoadShedder:
         return all(after > before + step for before, after in pairwise(latencies))
 
     def _has_ramped_up(self, recent: Sequence[_Round]) -> bool:
+        """Return whether the latency is rising steadily because the traffic has grown."""
         latencies = [each.latency for each in self._rounds[-4:]]
         is_steady = len(latencies) == 4 and self._rises(latencies)
         is_even = all(each.longest < 1.3 * each.latency for each in recent)
@@ -354,13 +357,14 @@ class LoadShedder:
         return is_steady and is_even and is_busy
 
     def _has_queued(self, recent: Sequence[_Round], latency: float) -> bool:
+        """Return whether the recent requests were slow because they waited for each other."""
         if latency <= 2 * self._usual:
             return False
         if any(each.late and each.finished < each.count for each in recent):
             return True
         # A latency that has settled at a higher level is no reason to refuse a burst.
         is_rising = latency > 1.1 * min(each.latency for each in self._rounds)
-        # In a queue, the requests ahead leave first. Those that wait for news just stay.
+        # In a queue, the requests ahead leave first. Long polls are slow without that movement.
         has_line_moved = _throughput(recent) > _drain_rate(recent) / 2
         return has_line_moved and (is_rising or latency > LATE_SHARE * self._budget)
 
@@ -381,14 +385,16 @@ class LoadShedder:
     # While shedding.
 
     def _exceeds_limit(self, overload: _Overload, now: float, budget: float, waited: float) -> bool:
-        # Silence has to last longer, because it may only mean that the event loop was blocked.
+        """Return whether to shed a request, and lift the limit if the overload is over."""
+        # The overload is over after one budget without shedding, or two without any requests. The
+        # second takes longer, because a blocked event loop also looks like a lack of requests.
         is_idle = not self.running and now > self._ended + 2 * self._budget
         is_over = is_idle or now > overload.calm_since + self._budget
-        # A very low limit yields too few responses to show that it is wrong, so it is tried anew.
+        # Lift a very low limit now and then, since it yields too few responses to correct itself.
         is_very_low = self._rate * self._accepted_wait(self._budget) <= 2 * ROUND_REQUESTS
         is_due = is_very_low and now > overload.start + MEMORY * self._budget
         if is_due and not self._usual:
-            self._start_over(now)  # It has been shed before it ever worked.
+            self._start_over(now)  # We have never seen the endpoint's usual latency.
         if is_over or is_due:
             self._overload = None  # The evidence stays, until the next round replaces it.
             return False
@@ -406,6 +412,7 @@ class LoadShedder:
         return TARGET_SHARE * max(budget - self._usual, HARMLESS_SHARE * budget)
 
     def _adjust_limit(self, overload: _Overload, last: _Round) -> None:
+        """Update the rate that sets the limit, or lift a limit that is needless or harmful."""
         # Once requests finish again, those that timed out mustn't hold the limit down.
         recent = [each for each in self._rounds[-3:-1] if each.has_mostly_finished] + [last]
         rate = _drain_rate(recent)
@@ -498,7 +505,7 @@ class LoadShedder:
         lateness = self._lateness + last.late - 2 * (last.count - last.late)
         self._lateness = min(max(lateness, 0), 2 * LATE_REQUESTS)
         if 2 * last.long_polls > last.count:
-            self._overload = None  # The first of them looked like a growing queue.
+            self._overload = None  # We have mistaken long polls for a growing queue.
         if self._overload is not None:
             self._adjust_limit(self._overload, last)
             return

@@ -534,7 +534,7 @@ def _delivery(
     subject: str, old: DescribedSubscription, new: DescribedSubscription, senders: Parties
 ) -> _Changes:
     for topic in sorted(set(old.topics) - set(new.topics)):
-        # Matching treats a wildcard in the topic as one word, which is too little for `**`.
+        # A removed `**` always counts, because `matches_any` would think that `*` covers it.
         if "**" in topic or not matches_any(new.topics, topic):
             yield ContractChange(subject, "", f"no longer lists {topic}", "breaking", senders)
     for topic in sorted(set(new.topics) - set(old.topics)):

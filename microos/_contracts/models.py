@@ -366,7 +366,8 @@ class _HoleFiller(ast.NodeTransformer):
         self._holes = holes
 
     def visit_Subscript(self, node: ast.Subscript) -> ast.AST:
-        # Look before the parts are filled, because they may then be literals themselves.
+        # Recognize a hole, `tuple[Literal[7], ...]`, before visiting its parts. Afterwards, an
+        # ordinary tuple might also start with a literal, and be mistaken for one.
         first, *parts = node.slice.elts if isinstance(node.slice, ast.Tuple) else [node.slice]
         match first:
             case ast.Subscript(ast.Name("Literal"), ast.Constant(int(number))):

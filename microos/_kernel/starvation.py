@@ -88,7 +88,7 @@ class StarvationDetector:
 
     def _supplies_with(self, node_id: NodeId) -> tuple[CpuSupply, CpuSupply]:
         peer = self._members.address_book.get(node_id)
-        # A peer that we have lost touch with can't withdraw its announcement.
+        # Ignore the CPU shortage of a dead peer, which could never announce that it has ended.
         if peer is None or peer.state > MemberState.SUSPECT:
             return self._supply, ""
         return self._supply, health_of(peer).cpu

@@ -456,7 +456,7 @@ class _TaskProcess:
             return True
         if self._nodes.early_boots:
             return True  # Tasks can already take locks, so the parent must hear of that node.
-        # A node that is slow or fails to open costs a task nothing, unless that task has started.
+        # Opening the node during a task could use up a short timeout, or fail the only attempt.
         options = [task.options for task in tasks_of(loaded.services)]
         return any(each.at_most_once or each.timeout < SHORT_TIMEOUT for each in options)
 

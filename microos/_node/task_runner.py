@@ -126,7 +126,7 @@ def _load(setup: RunnerSetup, nodes: ChildNodes) -> _Loading:
 
 
 def _registry(setup: RunnerSetup) -> SiblingRegistry:
-    # Without services, it can't conflict with the workers of a later release.
+    # Register no services, so that the runner can't conflict with a later release's workers.
     own = replace(setup.starter, pid=os.getpid(), role="runner", services=(), phase="open")
     own = replace(own, node_id="", address=None, boots=())
     registry = SiblingRegistry(setup.directory, own, is_temporary=setup.is_temporary)

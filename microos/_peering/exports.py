@@ -210,7 +210,7 @@ class Exports:
         return is_covered and self._may_export(topics=[pattern])
 
     async def _read_events(self, peer: Identity, request: EventsRequest) -> EventBatch:
-        # Leaving a topic out instead would move the offset past its events, and so lose them.
+        # Deny the whole request. If we skipped the topic, the offset would pass its events.
         for pattern in request.topics:
             if not self._is_topic_exported(peer, pattern):
                 raise UnauthorizedError(f"topic {pattern!r} is not exported to this credential")
@@ -224,7 +224,7 @@ class Exports:
         for stored in page.events:
             record = decode_record(stored.record)
             if not (record.cluster or is_redelivery(record)):
-                # The trace's baggage stays at home.
+                # Don't reveal the trace's baggage to the other cluster.
                 without_baggage = replace(record, span=record.span[:SPAN_HEADERS_AT])
                 events.append((stored.position, without_baggage))
         self._authorize_topics(peer, {record.topic for _, record in events})

@@ -280,13 +280,13 @@ class ApplicationOutbox:
 
     def _select_tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
         columns = self._table.c
-        in_section = columns.topic.between(topics.start, topics.stop - 1)
+        in_range = columns.topic.between(topics.start, topics.stop - 1)
         lengths = self._task_query(columns.position, sa.func.length(columns.record))
         query = sa.select(columns.id, columns.topic, columns.record, columns.position)
         with self._connections.connect() as connection:
             # Measure the rows before fetching them, because each may take a megabyte.
             positions: list[int] = []
-            for position, length in connection.execute(lengths.where(in_section).limit(count)).all():
+            for position, length in connection.execute(lengths.where(in_range).limit(count)).all():
                 size -= length + RECORD_OVERHEAD
                 if positions and size < 0:
                     break

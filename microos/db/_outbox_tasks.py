@@ -299,14 +299,15 @@ class TaskRelay:
         return len(accepted)
 
     def _age(self, task: OutboxTask) -> float:
-        # Time without a relay doesn't count, or a first rejection could cost ten minutes.
+        # Count from the relay's start at the earliest. The backoff grows with the age, so after a
+        # long outage, a task's first rejection would otherwise postpone it by ten minutes.
         return self._clock.wall() - max(task.added, self._started)
 
     async def _first_task(self, band: int, section: _OutboxSection) -> OutboxTask | None:
         head = await self._outbox.tasks(section.topics, count=1, size=0)
         tasks = await self._screen(band, head)
         if head and not tasks:
-            # At one row per poll, a run of denied rows would hold up those behind it.
+            # The first row was invalid. Read a page, or each further one would cost another poll.
             tasks = await self._read(band, section, limits.EVENT_BATCH_BYTES)
         return next(iter(tasks.values()), None)
 

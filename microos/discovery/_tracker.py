@@ -265,7 +265,8 @@ class RegistrationTracker:
     async def _serve_renewal(self, call: IncomingCall) -> bytes:
         key, revision = _decode_revision(call.body)
         tracked = self._tracked.get(key)
-        # An expiry may be on its way to the log, and only a new revision can overrule that.
+        # Reject a renewal while we may be committing the expiry. The caller then renews through the
+        # log, and the new revision overrules that expiry.
         if tracked is None or tracked.revision != revision or tracked.is_committing:
             raise UnavailableError("this node cannot renew the registration")
         tracked.renewed_at = self._clock.now()
@@ -279,7 +280,7 @@ class RegistrationTracker:
             await self._clock.sleep_until(due)
             now = self._clock.now()
             if log.is_stale or now > due + PAUSE_MIN:
-                # Renewals may have failed through no fault of the instances.
+                # Restart the timers, because we may have missed renewals while cut off or paused.
                 for tracked in self._tracked.values():
                     tracked.renewed_at = now
                     tracked.wanted_at = now

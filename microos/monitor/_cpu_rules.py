@@ -68,6 +68,7 @@ def without_delayed_tests(
 
 
 def _is_delayed(path: PathResult, tester: CpuSupply, target: CpuSupply) -> bool:
+    """Return whether a CPU shortage at either end could explain a failed reachability test."""
     match path.tcp.outcome:
         case "stalled" | "mtu" | "slow" | "reset":  # A handshake that takes too long is reset.
             return bool(tester or target)

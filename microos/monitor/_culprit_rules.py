@@ -199,6 +199,7 @@ def _victims(
 def _received_errors(
     caller: str, culprits: Sequence[Instance], victims: Sequence[str], snapshot: ClusterSnapshot
 ) -> int:
+    """Count a caller's failed calls to the broken instances, and to the services they affect."""
     names = set(map(_key, culprits))
     errors = 0
     for instance, series in snapshot.calls.by_caller.get(caller, {}).items():

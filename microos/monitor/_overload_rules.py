@@ -122,6 +122,7 @@ class _CallGraph:
         return chain
 
     def _is_held_up(self, service: str, callee: str, sent: _Calls) -> bool:
+        """Return whether a service is slow because of the calls that it has `sent` to `callee`."""
         received = self._received.get(service, {})
         delayed = self.shedding.get(service, received)
         is_shed = callee in self.shedding and service_total(sent).shed > 0
@@ -149,6 +150,7 @@ class _CallGraph:
         return slow | {("error_rate", service) for service in sorted(victims)}
 
     def _has_only_overload_errors(self, service: str, causes: set[str]) -> bool:
+        """Return whether the overload of the services in `causes` explains a service's errors."""
         received = self._received[service]
         if not service_total(received).errors:
             return False

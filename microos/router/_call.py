@@ -526,6 +526,7 @@ class CallDispatcher:
         return result
 
     def _must_restore(self, call: OutgoingCall, error: MicroosError) -> bool:
+        """Return whether to turn a received error back into the application's exception class."""
         # What a gateway passes on must not depend on the classes that its process happens to have.
         is_for_application = self.has_middleware or not (call._flags & JSON or call._is_peering)
         return is_for_application and has_application_errors(error)

@@ -212,6 +212,7 @@ def _serialize(error: MicroosError) -> ErrorSubclass:
 
 
 def _is_as_received(error: MicroosError, name: str, field: bytes) -> bool:
+    """Return whether an attribute, encoded as `field`, is unchanged since the error arrived."""
     try:
         return field == _encode(type(error), name, _decode(error, name))
     except Exception:

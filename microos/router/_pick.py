@@ -327,7 +327,7 @@ class LoadBalancer:
         return self.slowness(candidate, now, baseline) >= SLOW_THRESHOLD
 
     def _differ_in_speed(self, first: Candidate, second: Candidate, now: float) -> bool:
-        # Compare them with each other, because the slower one may have set the mean.
+        # Compare them with each other rather than with the mean, which the slower one may dominate.
         if first.slowness > second.slowness:
             return self._is_noticeably_slow(first, second.slowness, now)
         return self._is_noticeably_slow(second, first.slowness, now)

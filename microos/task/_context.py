@@ -95,6 +95,7 @@ def origin_of_app(app: object) -> AppOrigin | None:
 
 
 def _factory_call(frame: FrameType) -> AppOrigin | None:
+    """Describe a frame's call so that a child process can repeat it, or return None."""
     name = frame.f_code.co_name
     function = frame.f_globals.get(name)
     if not inspect.isfunction(function) or function.__code__ is not frame.f_code:

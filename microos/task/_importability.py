@@ -116,6 +116,7 @@ def _app_origins(kernel: Kernel, services: Sequence[ProcessTasks]) -> list[AppOr
 
 
 def _can_repeat(origin: AppOrigin) -> bool:
+    """Return whether a child process can build the application again, as this process did."""
     if origin.factory not in ("", "create_app", "make_app"):  # These are Flask's own conventions.
         # A function that hasn't returned is probably no factory, but one that runs the server.
         code = getattr(resolve(ImportPath(origin.module, origin.factory)), "__code__", None)

@@ -82,11 +82,11 @@ class MainThread:
 
     def _call_interruptibly(self, function: Callable[[], Any]) -> Any:
         signal.signal(INTERRUPT_SIGNAL, self._interrupt)  # An earlier task may have replaced it.
-        with suppress(OSError):  # If it has been deleted, a view has no use of it either.
+        with suppress(OSError):  # The directory may have been deleted.
             os.chdir(self._working_directory)
         try:
             self._is_in_task = True
-            if self._is_interrupted:  # The signal has overtaken the assignment.
+            if self._is_interrupted:  # The signal arrived before the task did.
                 self._interrupt()
             return function()
         finally:

@@ -38,6 +38,7 @@ def why_untrusted(path: Path) -> str:
 
 
 def _check_route(path: Path) -> str:
+    """Return how another user could control a path, or an empty string if none can."""
     with suppress(OSError):
         for entry in _route_to(path):
             status = entry.lstat()

@@ -184,7 +184,7 @@ def _constraints(kind: inspect.Type, keywords: Mapping[str, str]) -> Schema:
 def _title_and_description(hint: Any) -> Schema:
     cls = get_origin(hint) or hint
     schema = {"title": cls.__name__ if cls is hint else without_modules(repr(hint))}
-    # Dataclasses and named tuples invent a docstring from their signature.
+    # Skip the docstring that a dataclass or named tuple generates from its signature.
     if cls.__doc__ and not cls.__doc__.startswith(f"{cls.__name__}("):
         schema["description"] = cleandoc(cls.__doc__)
     return schema

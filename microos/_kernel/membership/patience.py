@@ -42,7 +42,7 @@ class Patience:
     @property
     def factor(self) -> float:
         is_recent = self._clock.now() <= self._sampled_at + MEMORY
-        # Adverts outlast a shortage by many seconds, so quick responses overrule them.
+        # Trust quick responses over gossip, which reports a CPU shortage long after it has ended.
         has_recovered = is_recent and max(self._latencies) < self._ordinary_latency / 4
         if self._are_most_starved and not has_recovered:
             return FACTOR_MAX

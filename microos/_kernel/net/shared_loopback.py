@@ -291,7 +291,8 @@ def _send(path: Path, datagram: bytes) -> bool:
 
 def _is_dead(path: Path) -> bool:
     try:
-        # A live listener rejects this with another error, and isn't bothered with a connection.
+        # Test with a datagram socket, so that a live listener has no connection to accept. It fails
+        # with another error than ECONNREFUSED, which means that nobody has the socket open.
         _connect(path, socket.SOCK_DGRAM).close()
     except OSError as error:
         return error.errno == errno.ECONNREFUSED

@@ -276,7 +276,8 @@ class LmdbWriter:
             return False
 
     def disown(self) -> None:
-        # Unlike a write to the map, this can't crash on a full copy-on-write file system.
+        # Zero the state with `pwrite`. On a full copy-on-write file system, writing to the memory
+        # map instead would kill the process.
         with suppress(OSError):
             os.pwrite(self._state_file.fileno(), bytes(STATE_SIZE - MARKS), MARKS)
 
@@ -407,7 +408,8 @@ def _has_stayed_mounted(path: str, state: memoryview) -> bool:
     mount_id = platform.mount_id(path)
     if mount_id and state[MOUNT_ID]:
         return mount_id == state[MOUNT_ID]
-    # This works on any file system, but the tag also goes when the kernel shrinks its caches.
+    # Fall back on a tag that Linux keeps only in memory, and so loses on unmounting. This may give
+    # a false alarm, because the tag is also lost when Linux shrinks its caches.
     return not platform.has_lost_tag(path)
 
 

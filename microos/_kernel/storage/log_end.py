@@ -33,7 +33,7 @@ class LogEnd(NamedTuple):
 
 def encode_log_end(end: LogEnd, identity: DirectoryIdentity) -> bytes:
     position = _POSITION.pack(*end)
-    # A new node ID or epoch starts a new log, for which the old file then fails its checksum.
+    # The checksum covers the node ID and epoch, so that a new log rejects the old log's file.
     owner = f"{identity.node_id} {identity.epoch}".encode()
     return position + _CRC.pack(crc32(position + owner))
 

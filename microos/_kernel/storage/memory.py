@@ -264,7 +264,7 @@ class MemoryFile:
             await self.sync()
 
     def write_hint(self, data: bytes) -> None:
-        # A hint that overtakes all unsynced writes is the one most likely to claim too much.
+        # Simulate the worst case: the hint is durable before the writes that it describes.
         if not self._closed and self._handle._memory_disk._owner is self._handle:
             self._inode.apply(_WriteOp(0, data))
             self._inode.sync()

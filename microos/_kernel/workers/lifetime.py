@@ -126,6 +126,7 @@ class CompanionLifetime:
             shutdown.leases.hurry_tasks(stopped_at=self._clock.now() - used)
 
     def _reason_to_stop(self, users: Sequence[WorkerRegistration]) -> str:
+        """Return why this agent or task runner should exit, or an empty string if it must stay."""
         own = self._registry.own
         now = self._clock.now()
         active = [each for each in users if each.has_node]

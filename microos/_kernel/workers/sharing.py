@@ -236,7 +236,7 @@ class DirectorySharing:
             async with self._starting_agent:
                 await start_agent()
         except MicroosError as error:
-            if not self._failed_starts:  # The problem may pass, so we keep trying in silence.
+            if not self._failed_starts:  # Log only the first failure of a series.
                 log_event(
                     self._kernel.telemetry.emit,
                     "error",
@@ -268,6 +268,7 @@ class DirectorySharing:
         return EXIT_POLL_INTERVAL  # Nothing signals that a file lock has been released.
 
     def _announce_replacement(self, clients: Sequence[WorkerRegistration]) -> None:
+        """Record whether another process would take over this member's data directory."""
         shutdown = self._kernel.shutdown
         own = self._registry.own
         if clients:
@@ -328,7 +329,7 @@ class DirectorySharing:
             live = (await self._registry.read()).live
             self._announce_replacement(live)
             if shutdown.is_leaving:
-                # Otherwise, their workers would start an agent, which would join again.
+                # Mark the servers as having left, or their workers would start an agent and rejoin.
                 servers = dict.fromkeys(each.server for each in (own, *live))
                 await self._registry.update(left_servers=tuple(servers))
 
@@ -336,7 +337,7 @@ class DirectorySharing:
         shutdown = self._kernel.shutdown
         error = None if shutdown.error is None else (str(shutdown.error), shutdown.error.reason)
         try:
-            # Nobody could wait for an agent to exit before it has registered.
+            # Let an agent that we are starting register first, or we wouldn't wait for its exit.
             with self._clock.timeout_at(self._clock.now() + REGISTER_TIMEOUT):
                 await self._starting_agent.acquire()
             await self._registry.update(phase="closed", shutdown_error=error)

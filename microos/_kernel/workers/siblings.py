@@ -329,7 +329,7 @@ _in_use: list[UninheritedFile] = []
 
 
 def _blank(path: Path) -> None:
-    # Truncating the file would let another writer have its block.
+    # Overwrite the file. Truncating would free its block, which a full disk wouldn't give back.
     with closing(UninheritedFile(path, os.O_WRONLY | os.O_CREAT)) as file:
         os.pwrite(file.number, b" " * SPARE_SIZE, 0)
 

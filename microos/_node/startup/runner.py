@@ -189,7 +189,7 @@ class RunnerUser:
     async def _start_runner(self) -> None:
         stopping = self._kernel.shutdown.leases.stopping
         with stopping.cancels(), suppress(MicroosError):
-            # The runner gets our way into the cluster.
+            # Wait until we have joined, because the runner joins in the same way.
             await self._kernel.readiness.wait_ready(inf)
         async with self._starting:
             if not stopping.is_reached and self._registry.own.runner:

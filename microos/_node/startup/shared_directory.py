@@ -177,7 +177,7 @@ def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistr
     settings = plan.settings
     own = _registration(plan, server)
     if settings.data_dir is not None:
-        # The path may lead through a symlink in a release, which will be deleted one day.
+        # Resolve symlinks now, because one in a release's folder is deleted with that release.
         directory = Path(os.path.realpath(settings.data_dir))
         return SiblingRegistry(directory, own, is_temporary=False)
 
@@ -251,6 +251,7 @@ def _is_main_process(pid: int) -> bool:
 
 
 def _setup_of(settings: Settings) -> dict[str, str]:
+    """Return the version and the digests of the settings, which reveal an outdated agent."""
     values = msgspec.structs.asdict(settings)
     task = settings.task
     values["task"] = (task.quota, task.result_ttl, task.remembered_ids)  # The agent runs no tasks.

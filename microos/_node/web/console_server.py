@@ -155,7 +155,7 @@ class _ConsoleServer(ThreadingTCPServer):
             raise
 
     def shutdown_request(self, request: Any) -> None:
-        # This comes first, or `evict` could shut down whatever reuses the descriptor.
+        # Forget the socket before closing it, or `evict` could hit one that reuses its descriptor.
         self.anonymous.discard(request)
         self._connections.discard(request)
         super().shutdown_request(request)

@@ -364,7 +364,8 @@ class KeyMirror:
 
     def _reserved_space(self) -> int:
         assert self._replica is not None
-        # Only a large table frees enough to be worth the keys, and a stopping node needs no space.
+        # Only a large table has to leave space for durable data. Dropping a small one would risk
+        # its keys and free little, and a stopping node needs no more space.
         is_large = self._replica.store.size > LARGE_STORE
         return RESERVED_SPACE if is_large and not self._replica.is_frozen else 0
 

@@ -159,7 +159,7 @@ class SavedKeys:
         self._record_attempts(0)
 
     def _record_attempts(self, count: int) -> None:
-        # The keys are worth trying anyway, and the mirror reports a directory that it can't write.
+        # Restore the keys even if this fails. The mirror will report the unwritable directory.
         with suppress(OSError):
             self._tables.set_restore_attempts(count)
 

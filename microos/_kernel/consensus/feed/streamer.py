@@ -485,6 +485,7 @@ class StateStreamer:
         return self._scan_log(group).due
 
     def _scan_log(self, group: MemberGroup) -> _LogScan:
+        """Find the last applied entries that clients need, eventually and immediately."""
         log = group.consensus.raft.log
         applied = group.state_machines.applied
         # This runs for every stream after every commit, so it continues from the previous call.
