@@ -27,8 +27,8 @@ from microos.db._databases import Databases
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
-from microos.discovery._tracker import RegistrationTracker
 from microos.discovery._registry import Registry
+from microos.discovery._tracker import RegistrationTracker
 from microos.event._events import Events
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._messages.transient import MessageBus

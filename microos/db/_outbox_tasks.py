@@ -311,7 +311,9 @@ class TaskRelay:
             tasks = await self._read(band, section, limits.EVENT_BATCH_BYTES)
         return next(iter(tasks.values()), None)
 
-    async def _read(self, band: int, section: _OutboxSection, size: int) -> dict[OutboxRow, OutboxTask]:
+    async def _read(
+        self, band: int, section: _OutboxSection, size: int
+    ) -> dict[OutboxRow, OutboxTask]:
         return await self._screen(band, await self._outbox.tasks(section.topics, PAGE_SIZE, size))
 
     async def _screen(self, band: int, rows: Sequence[OutboxRow]) -> dict[OutboxRow, OutboxTask]:

@@ -29,17 +29,17 @@ from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.metrics._ledger import (
     LabelHolder,
-    LedgerTotals,
     LedgerSnapshot,
+    LedgerTotals,
     MetricLedger,
     current_callees,
     labels_by_reporter,
 )
 from microos.metrics._reports import (
     ClusterReport,
-    MetricRow,
     MetricReport,
     MetricRequest,
+    MetricRow,
     MetricSets,
     SeriesKey,
     SeriesSet,
@@ -116,9 +116,7 @@ class MetricGathering:
         if self._request.is_scrape:
             cluster = self._collected | collector_states(self._states)
         absent_names = tuple(sorted(member.name for member in absent))
-        return ClusterReport(
-            rows, missing=absent_names, has_ledger=has_ledger, cluster=cluster
-        )
+        return ClusterReport(rows, missing=absent_names, has_ledger=has_ledger, cluster=cluster)
 
     async def _ask_nodes_and_read_ledger(
         self, query: ClusterQuery[Raw]
@@ -260,9 +258,7 @@ class MetricGathering:
         return rows if scraped is None else zeroed
 
 
-def _zero_new_series(
-    rows: list[MetricRow], scraped: set[int]
-) -> tuple[set[int], list[MetricRow]]:
+def _zero_new_series(rows: list[MetricRow], scraped: set[int]) -> tuple[set[int], list[MetricRow]]:
     """Return the hashes of all cumulative series, and the rows with new series set to 0.
 
     Args:
@@ -333,9 +329,7 @@ class _RowCombiner:
         rows += self._describe_remaining_silent_nodes()
         return rows
 
-    def _describe_label(
-        self, label: str, processes: list[LabelHolder]
-    ) -> Iterator[MetricRow]:
+    def _describe_label(self, label: str, processes: list[LabelHolder]) -> Iterator[MetricRow]:
         """Yield a label's row, preceded by those of any former holders that have returned."""
         running = [process.reporter for process in processes if not process.has_exited]
         reports = [self._reports[reporter] for reporter in running if reporter in self._reports]
@@ -400,6 +394,4 @@ def _non_cumulative(report: MetricReport) -> MetricSets:
 
 
 def _by_node_name(report: MetricReport, metrics: MetricSets) -> MetricRow:
-    return MetricRow(
-        report.node, report.service, metrics, report.node, report.services, is_up=True
-    )
+    return MetricRow(report.node, report.service, metrics, report.node, report.services, is_up=True)

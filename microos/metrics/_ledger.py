@@ -259,9 +259,7 @@ def group_of(label: str) -> str:
 
 def labels_by_reporter(directory: LedgerDirectory) -> dict[str, str]:
     return {
-        process.reporter: label
-        for label, processes in directory.items()
-        for process in processes
+        process.reporter: label for label, processes in directory.items() for process in processes
     }
 
 
@@ -360,9 +358,7 @@ class MetricLedger:
             if is_recent or label in self.latest.counts:
                 in_use.add(group_of(label))
         return {
-            label: processes
-            for label, processes in directory.items()
-            if group_of(label) in in_use
+            label: processes for label, processes in directory.items() if group_of(label) in in_use
         }
 
     async def write(

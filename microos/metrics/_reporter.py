@@ -41,9 +41,9 @@ from microos.metrics._process import (
 from microos.metrics._reports import (
     STORED_FACTOR,
     ClusterReport,
-    MetricRow,
     MetricReport,
     MetricRequest,
+    MetricRow,
     MetricSets,
     decode_cluster_report,
     decode_report,

@@ -27,8 +27,8 @@ from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._record import (
     FINISHED,
     WAITING,
-    Subqueue,
     Number,
+    Subqueue,
     TaskRecord,
     decode_task,
     encode_task,

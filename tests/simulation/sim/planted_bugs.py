@@ -1582,9 +1582,7 @@ def in_fresh_process(bug: PlantedBug, *arguments: str, salt: int = 1) -> dict[st
         check=False,
     )
     if done.returncode != 0:
-        raise RuntimeError(
-            f"{bug.name} {' '.join(arguments)} failed: {done.stdout}{done.stderr}"
-        )
+        raise RuntimeError(f"{bug.name} {' '.join(arguments)} failed: {done.stdout}{done.stderr}")
     found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     return found
 

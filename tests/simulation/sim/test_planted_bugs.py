@@ -8,7 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.sim.planted_bugs import PLANTED_BUGS, ROOT, PlantedBug, in_fresh_process, mutated
+from tests.simulation.sim.planted_bugs import (
+    PLANTED_BUGS,
+    ROOT,
+    PlantedBug,
+    in_fresh_process,
+    mutated,
+)
 from tests.support.simulator.swarm import RELEASES
 
 COUNT_MIN = 30

@@ -91,10 +91,7 @@ def _summarize_metric(report: ClusterReport, key: str) -> ApplicationMetric:
     """Sum one metric in three ways: over the whole cluster, by instance, and by label set."""
     rows = [row for row in report.rows if key in row.metrics]
     series_sets = [row.metrics[key] for row in rows]
-    by_instance = [
-        InstanceValue(row.label, row.node, _sum_all([row.metrics[key]]))
-        for row in rows
-    ]
+    by_instance = [InstanceValue(row.label, row.node, _sum_all([row.metrics[key]])) for row in rows]
     by_labels = _sum_by_labels(series_sets)
     largest_first = sorted(by_labels, key=lambda labels: -by_labels[labels].value)
 
