@@ -22,7 +22,7 @@ picked only when no other candidate is left, and instances whose nodes are suspe
 the last resort.
 
 A call to the caller's own process needs no network, so that instance is picked without scoring
-unless it is suspect, slow or *busier*: running at least one call more than 1.25 × the calls of some
+unless it is suspect, slow or busier: running at least one call more than 1.25 × the calls of some
 other instance. The margin absorbs the noise in load reports. Reports fade, so a busy local instance
 keeps sending a few calls elsewhere, and their responses reveal whether the others are busy too.
 
@@ -327,7 +327,7 @@ class LoadBalancer:
         return self.slowness(candidate, now, baseline) >= SLOW_THRESHOLD
 
     def _differ_in_speed(self, first: Candidate, second: Candidate, now: float) -> bool:
-        # Compare them with each other, because the slower one may have set the mean.
+        # Compare them with each other rather than with the mean, which the slower one may dominate.
         if first.slowness > second.slowness:
             return self._is_noticeably_slow(first, second.slowness, now)
         return self._is_noticeably_slow(second, first.slowness, now)
