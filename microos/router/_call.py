@@ -36,7 +36,9 @@ from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
 from microos._kernel.execution.handle import Executor, current_deadline, run_inline
 from microos.errors import MicroosError, NoMemberError, UnavailableError, UncertainError
+from microos.router._attempt import RoutedAttempt, begin_attempt
 from microos.router._encoded_call import EncodedCall
+from microos.router._endpoint import RoutedEndpoint
 from microos.router._error_classes import has_application_errors, restore
 from microos.router._hedges import HedgeableRequest, HedgedRequest
 from microos.router._middleware import (
@@ -49,7 +51,7 @@ from microos.router._middleware import (
 )
 from microos.router._retry import lacks_endpoint, never_started, refuses_repeats
 from microos.router._selection import OWN_CLUSTER, InstanceSelector
-from microos.router._state import NO_NODES, RoutedAttempt, RoutedEndpoint
+from microos.router._service import NO_NODES
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
 from microos.rpc.messages import JSON, REPEATABLE, ResponseFrame
@@ -357,7 +359,7 @@ class CallDispatcher:
                     f"call to {call.endpoint!r} was not repeated: no instance is idempotent",
                     reason="not_idempotent",
                 )
-            attempt = endpoint.begin(candidate, now, call.key, call._selector)
+            attempt = begin_attempt(endpoint, candidate, now, call.key, call._selector)
             call._latest_attempt = attempt
         call.attempt += 1
         call.instance = attempt.instance
@@ -650,7 +652,7 @@ def _route_retry(encoded: EncodedCall, failure: MicroosError, now: float) -> Rou
         retry_state.has_spilled = True
         retry_state.retries += 1
         endpoint.retries += 1
-    attempt = endpoint.begin(candidate, now, call.key, call._selector, is_retry=True)
+    attempt = begin_attempt(endpoint, candidate, now, call.key, call._selector, is_retry=True)
     if not call._may_have_run:
         claim = False if encoded.was_refused else call._contract.idempotent
         _set_repeatable(call, is_repeatable=endpoint.is_idempotent_on(attempt.instance, claim))

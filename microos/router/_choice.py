@@ -39,12 +39,13 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.router._attempt import RoutedAttempt, begin_attempt
+from microos.router._endpoint import RoutedEndpoint
 from microos.router._explain import rank
 from microos.router._network_errors import is_network_error, is_timeout
 from microos.router._pick import Candidate
 from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
-from microos.router._state import RoutedAttempt, RoutedEndpoint
 from microos.rpc.messages import LoadReport
 
 SHED_STATUSES = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.TOO_MANY_REQUESTS)
@@ -157,8 +158,13 @@ class SelectedInstance:
             # Recheck the instance, because it may have left the cluster since it was selected, or
             # another thread may have started a trial call through its circuit breaker.
             if endpoint.may_call(self._candidate, now):
-                self._attempt = endpoint.begin(
-                    self._candidate, now, self._key, self._selector, is_retry=bool(self._earlier)
+                self._attempt = begin_attempt(
+                    endpoint,
+                    self._candidate,
+                    now,
+                    self._key,
+                    self._selector,
+                    is_retry=bool(self._earlier),
                 )
 
     def fail(self, error: str, *, upstream: bool = False) -> None:

@@ -32,11 +32,11 @@ from microos._base.telemetry.span import CANCELLED
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome, OutcomeWaiter
 from microos.errors import MicroosError
+from microos.router._attempt import RoutedAttempt, begin_attempt
 from microos.router._budget import FUTILE_HEDGES, FUTILE_LATE_HEDGES
 from microos.router._encoded_call import EncodedCall
 from microos.router._pick import Candidate
 from microos.router._retry import never_started
-from microos.router._state import RoutedAttempt
 from microos.rpc.messages import ResponseFrame
 
 
@@ -99,7 +99,9 @@ class HedgedRequest:
         endpoint.retries += 1
         self._call.attempt += 1
         self._call._was_hedged = True
-        hedge = endpoint.begin(candidate, now, self._call.key, self._call._selector, is_retry=True)
+        hedge = begin_attempt(
+            endpoint, candidate, now, self._call.key, self._call._selector, is_retry=True
+        )
         self.newest = hedge
 
         # Register the hedge before posting it, because `post` may call `_ended` right away.

@@ -18,11 +18,11 @@ from microos._base.telemetry.span_recorder import current_span
 from microos._kernel.execution.handle import Handle
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.router._choice import SelectedInstance
+from microos.router._endpoint import RoutedEndpoint
 from microos.router._explain import RankedInstance, rank
 from microos.router._policy import Policy
 from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
-from microos.router._state import RoutedEndpoint
 from microos.router._statistics import RouterStatistics
 
 

@@ -25,6 +25,7 @@ from microos.discovery._instance import Instance
 from microos.errors import LimitError
 from microos.gossip.members import MemberState
 from microos.router._call import CallDispatcher, DispatchContext
+from microos.router._endpoint import RoutedEndpoint
 from microos.router._middleware import CallMiddleware, EncodedContract, EndpointContract
 from microos.router._outliers import Ejection
 from microos.router._pick import Candidate
@@ -32,8 +33,8 @@ from microos.router._policy import Policy
 from microos.router._reports import FailureReports
 from microos.router._rollback import SplitTallies
 from microos.router._selection import InstanceSelector
+from microos.router._service import RoutedService
 from microos.router._split import TrafficSplit, oldest_version
-from microos.router._state import RoutedEndpoint, RoutedService
 from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
 from microos.router._tags import SplitTags
 
@@ -337,8 +338,8 @@ class Routing:
             zone=self._zone,
             callers_in_zone=self._callers_in_zone,
         )
-        for endpoint in service.endpoints.values():
-            self._read_reports(endpoint)
+        for name in service.endpoints:
+            self._read_reports(self._endpoints[name])
 
     def _read_reports(self, endpoint: RoutedEndpoint) -> None:
         nodes = list(endpoint.service.instances)

@@ -15,8 +15,10 @@ from functools import partial
 from itertools import count
 
 from microos.errors import MicroosError, RemoteError
+from microos.router._attempt import RoutedAttempt, begin_attempt
+from microos.router._endpoint import RoutedEndpoint
 from microos.router._policy import Policy
-from microos.router._state import RoutedAttempt, RoutedEndpoint, RoutedService
+from microos.router._service import RoutedService
 from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport
 from tests.unit.router.model import instance
@@ -98,7 +100,7 @@ class Fleet:
         selector = endpoint.select(None, key, {})
         candidate = endpoint.choose(self.now, key, selector)
         assert candidate is not None
-        attempt = endpoint.begin(candidate, self.now, key, selector)
+        attempt = begin_attempt(endpoint, candidate, self.now, key, selector)
 
         number = int(candidate.node_id, 16)
         self.picked[number] += 1

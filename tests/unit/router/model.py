@@ -23,8 +23,10 @@ from itertools import count
 from microos._base.telemetry.distribution import nearest_rank
 from microos.discovery._instance import Instance
 from microos.errors import CircuitOpenError, UnavailableError, UncertainError
+from microos.router._attempt import RoutedAttempt, begin_attempt
+from microos.router._endpoint import RoutedEndpoint
 from microos.router._policy import Policy
-from microos.router._state import RoutedAttempt, RoutedEndpoint, RoutedService
+from microos.router._service import RoutedService
 from microos.rpc.messages import LoadReport
 
 DEMAND = 0.010
@@ -153,7 +155,7 @@ class Model:
         assert candidate is not None
         number = int(candidate.node_id, 16)
         self.picked[number] += 1
-        request = Request(self.now, demand, number, endpoint.begin(candidate, self.now))
+        request = Request(self.now, demand, number, begin_attempt(endpoint, candidate, self.now))
         self._schedule(self.now + ONE_WAY, lambda: self._receive(request))
         self._schedule(self.now + DEADLINE, lambda: self._expire(request))
 

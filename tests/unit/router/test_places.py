@@ -12,10 +12,12 @@ from microos.discovery._instance import Instance
 from microos.discovery._record import EndpointOptions
 from microos.errors import MicroosError, OverloadedError, RemoteError, UnavailableError
 from microos.router import Policy, RoundRobin
+from microos.router._attempt import begin_attempt
+from microos.router._endpoint import RoutedEndpoint
 from microos.router._explain import rank
 from microos.router._selection import ANY, OWN_CLUSTER, InstanceSelector
+from microos.router._service import RoutedService
 from microos.router._split import TrafficSplit
-from microos.router._state import RoutedEndpoint, RoutedService
 from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport
 from tests.unit.router.model import instance
@@ -58,7 +60,7 @@ class Peered:
         selector = self.buy.select(selector, key, {})
         candidate = self.buy.choose(self.now, key, selector)
         assert candidate is not None
-        attempt = self.buy.begin(candidate, self.now, key, selector)
+        attempt = begin_attempt(self.buy, candidate, self.now, key, selector)
         target = attempt.instance.cluster or attempt.instance.version
         kind = RemoteError if self.random.random() < self.bad_share else self.errors.get(target)
         if kind is None:
@@ -197,10 +199,10 @@ def test_one_slow_call_moves_no_others_but_silence_does(seed: int) -> None:
     shop = Peered(seed, "1")
     shop.run(10)
     (home,) = shop.buy.selected(OWN_CLUSTER)
-    shop.buy.begin(home, shop.now)
+    begin_attempt(shop.buy, home, shop.now)
     assert shop.run(40) == {"1": 40}
 
-    shop.buy.begin(home, shop.now)
+    begin_attempt(shop.buy, home, shop.now)
     shop.now += 1.0
     assert shop.run(10) == {"us": 10}
 

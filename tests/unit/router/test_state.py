@@ -18,13 +18,15 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.router import Breaker, Policy
+from microos.router._attempt import begin_attempt
 from microos.router._breaker import CircuitState
+from microos.router._endpoint import RoutedEndpoint
 from microos.router._explain import LOCAL_PREFERRED, rank
 from microos.router._pick import DRAIN_WAIT, SUBSET_THRESHOLD
 from microos.router._policy import LeastLoad, Random, RoundRobin
 from microos.router._selection import InstanceSelector
+from microos.router._service import RoutedService
 from microos.router._split import TrafficSplit
-from microos.router._state import RoutedEndpoint, RoutedService
 from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport
 from tests.unit.router.model import instance
@@ -64,7 +66,7 @@ class Shop:
         return int(found.node_id, 16)
 
     def attempt(self, number: int, outcome: UnavailableError | RejectedError | LoadReport) -> None:
-        attempt = self.buy.begin(self.service.balancer.candidates[number], self.now)
+        attempt = begin_attempt(self.buy, self.service.balancer.candidates[number], self.now)
         if isinstance(outcome, LoadReport):
             attempt.record_response(outcome, self.now)
         else:
@@ -133,7 +135,7 @@ def test_errors_report_the_queue_too() -> None:
 def test_the_first_and_the_last_response_of_a_burst_update_the_load() -> None:
     shop = Shop(1)
     (candidate,) = shop.service.balancer.candidates
-    attempts = [shop.buy.begin(candidate, shop.now) for _ in range(4)]
+    attempts = [begin_attempt(shop.buy, candidate, shop.now) for _ in range(4)]
     seen = []
 
     for attempt, queue in zip(attempts, (9, 8, 7, 6), strict=True):
@@ -147,7 +149,7 @@ def test_the_first_and_the_last_response_of_a_burst_update_the_load() -> None:
 def test_only_the_first_outcome_of_an_attempt_counts() -> None:
     shop = Shop(3, breaker=Breaker(consecutive=1))
     candidate = shop.service.balancer.candidates[0]
-    attempt = shop.buy.begin(candidate, shop.now)
+    attempt = begin_attempt(shop.buy, candidate, shop.now)
 
     attempt.record_response(IDLE, shop.now)
     attempt.failed(connection_refused(), shop.now)
@@ -320,7 +322,7 @@ def slow_down(shop: Shop) -> None:
 
 def hang(shop: Shop) -> None:
     for number in range(3):
-        shop.buy.begin(shop.service.balancer.candidates[number], shop.now + number)
+        begin_attempt(shop.buy, shop.service.balancer.candidates[number], shop.now + number)
     shop.now += 1.0
 
 
@@ -439,7 +441,7 @@ def test_calls_measure_the_distances_that_gossip_does_not_know(
     for _ in range(20):
         number = shop.choose()
         regions.append(ZONES[number].partition("/")[0])
-        attempt = shop.buy.begin(shop.service.balancer.candidates[number], shop.now)
+        attempt = begin_attempt(shop.buy, shop.service.balancer.candidates[number], shop.now)
         shop.now += round_trips[regions[-1] == "us"]
         attempt.record_response(IDLE, shop.now)
 

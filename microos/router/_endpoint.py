@@ -1,64 +1,32 @@
-"""The routing state for the services that this node calls.
-
-    RoutedService         one service: its instances, their load, and the retry budget
-     └─ RoutedEndpoint    one endpoint: its policy, circuits, outliers, latency and statistics
-         └─ RoutedAttempt one request to one instance
-
-An attempt reports its outcome directly to the load balancer and the circuit breaker. If the breaker
-were implemented as ordinary middleware, it wouldn't see timeouts imposed by outer middleware
-(moleculer#1202).
-
-Whether an instance *responds* is a matter for the balancer and the circuit breaker. Whether it
-*works* is only known once the result has been decoded. `RoutedAttempt.record_outcome` then gives
-that one outcome to the metrics, to outlier detection and to canary analysis.
-"""
+"""Chooses the instance for each attempt to call an endpoint, or explains why there is none."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from math import inf
 from types import MappingProxyType
-from typing import Literal, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from microos._base import shared_state
 from microos._base.callbacks import do_nothing
-from microos._base.exceptions import TIMED_OUT_IN_QUEUE, is_overload, origin_of
 from microos._base.fields import closest_name
-from microos._base.telemetry.durations import FAILED, SpanDurations, is_mismatch, outcome_of
+from microos._base.telemetry.durations import FAILED, outcome_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.types import NodeId, RandomSource
 from microos._kernel.readiness import AWAITING_STATE
 from microos.discovery._instance import Instance
 from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
-from microos.errors import (
-    CircuitOpenError,
-    MicroosError,
-    NoMemberError,
-    NoQuorumError,
-    OverloadedError,
-    RejectedError,
-    RemoteError,
-    UnavailableError,
-    UncertainError,
-    root_cause,
-)
-from microos.router._breaker import NO_PENALTIES, CircuitPermit, CircuitState, EndpointCircuits
-from microos.router._budget import RetryBudget
-from microos.router._outliers import InstanceEjected, Outliers
+from microos.errors import CircuitOpenError, MicroosError, NoMemberError, RejectedError
+from microos.router._breaker import NO_PENALTIES, CircuitState, EndpointCircuits
+from microos.router._outliers import Outliers
 from microos.router._overload import InstanceQueue
-from microos.router._pick import Candidate, EndpointLatency, LoadBalancer
-from microos.router._places import HOME, BrokenPlaces, place_of
+from microos.router._pick import Candidate, EndpointLatency
+from microos.router._places import HOME, BrokenPlaces
 from microos.router._policy import LeastLoad, Policy, RoundRobin
-from microos.router._retry import has_declined, lacks_endpoint, refuses_repeats
 from microos.router._selection import ANY, OWN_CLUSTER, InstanceSelector
-from microos.router._split import TrafficSplit, oldest_version
-from microos.rpc.failure import load_of
-from microos.rpc.messages import LoadReport
+from microos.router._service import NO_NODES, LocalityPreference, RoutedService
 
 HEDGE_MIN = 0.1
 HEDGE_FACTOR = 4.0
@@ -75,9 +43,6 @@ FAIR_TIMEOUT_COLD = 0.04
 FAIR_IMPOSED_TIMEOUT_COLD = 1.0
 """The seconds that `fair_timeout` returns while an endpoint's latency is still unknown."""
 
-SAMPLE_INTERVAL = 0.001
-"""Seconds between updates of the load estimates, while responses keep arriving faster than that."""
-
 WARNING_SHARE = 0.5
 """The fraction of calls for which an instance with a health check warning remains eligible."""
 
@@ -89,19 +54,7 @@ SUGGESTION_CANDIDATES_MAX = 256
 
 Pick = Callable[[Sequence[Candidate], float, Mapping[str, float]], Candidate]
 
-Evidence = Literal["works", "fails", "mismatch", "unavailable", "lost", "overloaded"]
-
-UPSTREAM_ERRORS = (NoQuorumError, NoMemberError, CircuitOpenError)
-"""Handler errors caused by other nodes, such as a key's replicas or a downstream service."""
-
-
-class LocalityPreference(NamedTuple):
-    """The usable instances in this node's zone, for zone-aware routing."""
-
-    zone: Mapping[str, None]
-    """The instances in our zone."""
-    share: float
-    """The fraction of calls that are routed within our zone."""
+NOT_TRIED: Mapping[str, bool] = MappingProxyType({})
 
 
 class Obstacle:
@@ -113,190 +66,6 @@ class Obstacle:
     DOWN = 3
 
 
-NO_NODES: Mapping[str, None] = MappingProxyType({})
-NOT_TRIED: Mapping[str, bool] = MappingProxyType({})
-
-
-class RoutedService:
-    """The routing state for one service.
-
-    Args:
-        caller: This node's ID.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        caller: str,
-        random: RandomSource,
-        attempt_durations: SpanDurations | None = None,
-    ) -> None:
-        self.name = name
-        self.attempt_durations = attempt_durations
-        """Receives the duration of each attempt, by service and instance."""
-        self.balancer = LoadBalancer(caller, random)
-        self.budget = RetryBudget()
-
-        self.instances: dict[str, Instance] = {}
-        """The service's instances, keyed by node ID."""
-        self.options: Mapping[str, Mapping[str, EndpointOptions]] = {}
-        """The `ServiceRecord.options` of the instances that announce them, keyed by node ID."""
-        self.unhealthy: dict[str, str] = {}
-        """The health of each instance with a failing or warning check, keyed by node ID."""
-        self.endpoints: dict[str, RoutedEndpoint] = {}
-        """The endpoints that have been called, keyed by name."""
-
-        # What it takes to explain a call that finds no instance.
-        self.was_known = False
-        """Whether we have ever seen an instance of the service."""
-        self.missed_at = float("-inf")
-        """When a call last failed because the service had no instances."""
-        self.known_services: Collection[str] = ()
-        """The names of all services that this node has seen."""
-        self.has_state: Callable[[], bool] = lambda: True
-        """Returns False while this node knows no registered instances, and withholds its own."""
-        self.not_ready_reason = ""
-        """Why this node isn't ready, such as not having found a cluster yet."""
-
-        # What steers calls toward some instances and away from others.
-        self.failing: Mapping[str, None] = {}
-        """The nodes whose instances several other nodes report as failing."""
-        self.zone = ""
-        """This node's zone, or an empty string if it has none."""
-        self.near: LocalityPreference | None = None
-        """The instances in our zone, or None if that doesn't affect routing."""
-        self.places: dict[str, list[Candidate]] = {}
-        """The instances in each place (`_places.py`)."""
-        self.has_imports = False
-        """Whether some of the instances are in another cluster."""
-        self.round_trip: Callable[[NodeId], float | None] = lambda _: None
-        """Returns the round-trip time to a node, if gossip has measured it."""
-        self.splits: tuple[TrafficSplit, ...] = ()
-        """The service's traffic splits, in order of precedence."""
-        self.oldest_version: str | None = None
-        """The established version, which isn't a canary even if a split names it."""
-
-    def sync(
-        self,
-        instances: Sequence[Instance],
-        callers: int,
-        *,
-        options: Mapping[str, Mapping[str, EndpointOptions]] = MappingProxyType({}),
-        failing: Mapping[str, None] = NO_NODES,
-        zone: str = "",
-        callers_in_zone: float = 1.0,
-    ) -> None:
-        """Replace the instances and the estimated number of callers.
-
-        Args:
-            failing: The nodes whose instances several other nodes report as failing.
-            zone: This node's zone.
-            callers_in_zone: The fraction of the region's callers that are in this zone, in (0, 1].
-        """
-        self.options = options
-        self.failing = failing
-        self.zone = zone
-        own = [each for each in instances if not each.cluster]
-        self.has_imports = len(own) < len(instances)
-        if zone:
-            self.near = _locality_preference(own, failing, zone, callers_in_zone)
-        else:
-            self.near = None
-        self.balancer.callers = callers
-
-        # This compares with the previous instances, so it must come before they are replaced.
-        recovered = [each.node for each in instances if self._starts_afresh(each)]
-        self.instances = {each.node: each for each in instances}
-        self.unhealthy = {each.node: each.health for each in instances if each.health != "passing"}
-        self.oldest_version = oldest_version({each.version for each in own})
-        if instances:
-            self.was_known = True
-
-        # The balancer picks these last: nodes that gossip doubts, or that others report as failing.
-        suspects = {each.node for each in instances if each.state != "alive"} | failing.keys()
-        removed = self.balancer.sync([(each.node, each.node in suspects) for each in instances])
-        self.places = {}
-        for candidate in self.balancer.candidates:
-            candidate.place = place_of(self.instances[candidate.node_id], zone)
-            self.places.setdefault(candidate.place, []).append(candidate)
-
-        # Failures from before an instance's recovery no longer reflect its health, so
-        # the balancer forgets them, and the endpoints discard its circuits as if it had left.
-        self.balancer.reset_failures(recovered)
-        for endpoint in self.endpoints.values():
-            endpoint.sync([*removed, *recovered])
-
-    def _starts_afresh(self, instance: Instance) -> bool:
-        """Return whether an instance is reachable again, or another server has taken its ID."""
-        before = self.instances.get(instance.node)
-        if before is None or before is instance:
-            return False
-        was_critical = before.health == "critical"
-        if instance.is_registered:
-            is_back = was_critical and instance.health == "passing"
-            return is_back or (before.url, before.version) != (instance.url, instance.version)
-        if instance.cluster and was_critical and instance.health != "critical":
-            return True  # Its circuits have opened because of the outage, which is over.
-        return instance.reachable and not before.reachable
-
-    def distance(self, place: str) -> float:
-        """Return the round-trip time to a place. An unknown one is 0, so that calls measure it."""
-        if place == HOME:
-            return 0.0
-        shortest = inf
-        for each in self.places.get(place, ()):
-            instance = self.instances[each.node_id]
-            # A client without services only probes a few members.
-            probed = instance.latency if instance.cluster else self.round_trip(each.node_id)
-            shortest = min(shortest, probed or each.round_trip)
-        return shortest if shortest < inf else 0.0
-
-    def by_cluster(self, candidates: Sequence[Candidate]) -> dict[str, list[Candidate]]:
-        """Group instances by cluster, where our own is the empty string."""
-        groups: dict[str, list[Candidate]] = {}
-        for each in candidates:
-            groups.setdefault(self.instances[each.node_id].cluster, []).append(each)
-        return groups
-
-    def matching_split(self, metadata: Mapping[str, str]) -> TrafficSplit | None:
-        """Return the traffic split that applies to calls with this metadata, if any."""
-        return next((split for split in self.splits if split.applies(metadata)), None)
-
-    def check(self) -> None:
-        """Assert all invariants."""
-        self.balancer.check()
-        self.budget.check()
-        assert all(candidate.node_id in self.instances for candidate in self.balancer.candidates)
-        for endpoint in self.endpoints.values():
-            if endpoint.circuits is not None:
-                endpoint.circuits.check()
-                assert all(node in self.instances for node in endpoint.circuits.states())
-            assert all(candidate in self.balancer.candidates for candidate in endpoint.candidates)
-
-
-def _locality_preference(
-    instances: Sequence[Instance], failing: Mapping[str, None], zone: str, callers_in_zone: float
-) -> LocalityPreference | None:
-    """Determine which instances are local to a zone, and how much traffic should stay there.
-
-    Within the region, all calls stay in the caller's zone as long as that zone's share of the
-    instances is at least as large as its share of the callers. Otherwise, the excess traffic spills
-    over to other zones.
-
-    Source: Envoy, zone-aware routing.
-    """
-    healthy = [each for each in instances if each.state == "alive" and each.health != "critical"]
-    usable = [each for each in healthy if each.node not in failing]
-    in_region = [each for each in usable if place_of(each, zone) == HOME]
-    in_zone = {each.node: None for each in usable if each.zone == zone}
-    # Preferring the zone makes no difference if it holds all of the instances, or none.
-    if len(in_zone) in (0, len(usable)):
-        return None
-    instances_in_zone = len(in_zone) / len(in_region)
-    share = min(1.0, instances_in_zone / callers_in_zone)
-    return LocalityPreference(in_zone, share)
-
-
 def _least_tried(candidates: Sequence[Candidate], tried: Mapping[str, bool]) -> Sequence[Candidate]:
     """Return the untried candidates, or else those that responded, or else all of them."""
     untried = [each for each in candidates if each.node_id not in tried]
@@ -306,8 +75,12 @@ def _least_tried(candidates: Sequence[Candidate], tried: Mapping[str, bool]) -> 
     return responsive or candidates
 
 
-def _affinity(key: str | None, selector: InstanceSelector | None) -> str | None:
-    """Return a call's key for outlier detection. A tenant's split ties calls down like a key."""
+def affinity_of(key: str | None, selector: InstanceSelector | None) -> str | None:
+    """Return what ties a call to certain instances: its key, or else its tenant's split.
+
+    Outlier detection needs this, because an instance that keeps getting one key's bad input would
+    otherwise look broken.
+    """
     if key is None and selector is not None and "@" in selector.split:
         return selector.split
     return key
@@ -662,7 +435,7 @@ class RoutedEndpoint:
         is_restricted = selector is not None or tried or declined
         avoided: Collection[str] = ()
         if (self.outliers.probations or self.outliers.reported) and self.circuits is not None:
-            avoided = self.outliers.draw_avoided(_affinity(key, selector), now)
+            avoided = self.outliers.draw_avoided(affinity_of(key, selector), now)
         broken: Collection[str] = ()
         if len(service.places) > 1 and self.circuits is not None:
             broken = self.broken_for(selector).draw_avoided(now)
@@ -765,7 +538,11 @@ class RoutedEndpoint:
         return Obstacle.NONE
 
     def _is_silent(self, candidate: Candidate, now: float) -> bool:
-        """Return whether an instance is suspect, other than for a slow call among answered ones."""
+        """Return whether an instance is suspect because it has stopped responding.
+
+        One slow call can make it suspect too. That doesn't count if the instance has responded to
+        another call since the slow one was sent.
+        """
         if not self.service.balancer.is_suspect(candidate, now):
             return False
         overdue = now - candidate.distance - self.fair_timeout(is_imposed=True)
@@ -837,40 +614,6 @@ class RoutedEndpoint:
             return preferred
         in_service = [each for each in alive if not self.outliers.is_known_to_fail(each.node_id)]
         return in_service or candidates
-
-    def begin(
-        self,
-        candidate: Candidate,
-        now: float,
-        key: str | None = None,
-        selector: InstanceSelector | None = None,
-        *,
-        is_retry: bool = False,
-    ) -> RoutedAttempt:
-        """Record that a request is being sent to the instance that `choose` has returned for it."""
-        service = self.service
-        node_id = candidate.node_id
-        instance = service.instances[node_id]
-        permit = None if self.circuits is None else self.circuits.begin(node_id, now)
-        if candidate.place:
-            candidate.distance = service.distance(candidate.place)
-        number = service.balancer.sent(candidate, self.averages, now)
-        backlog = self.averages.backlogs[node_id]
-        if self.outliers.probations:
-            self.outliers.sent(node_id, now)
-        return RoutedAttempt(
-            node_id,
-            instance,
-            now,
-            backlog,
-            self,
-            candidate,
-            permit,
-            number,
-            key,
-            selector,
-            is_retry,
-        )
 
     def preferred_local(self, usable: Sequence[Candidate], now: float) -> Candidate | None:
         """Return this process's own instance if it is healthy and no busier than the others."""
@@ -1108,325 +851,3 @@ class RoutedEndpoint:
             reason="open",
             retry_after=wait,
         )
-
-
-class RoutedAttempt(msgspec.Struct, eq=False):
-    """A single request to one instance, as returned by `RoutedEndpoint.begin`.
-
-    Only the first outcome is recorded; later ones are ignored.
-    """
-
-    node_id: NodeId
-    instance: Instance
-    since: float
-    """The time at which the request was sent."""
-    _backlog: InstanceQueue
-    _endpoint: RoutedEndpoint
-    _candidate: Candidate
-    _permit: CircuitPermit | None
-    _number: int
-    """The balancer's number for the request."""
-    _key: str | None
-    _selector: InstanceSelector | None
-    _is_retry: bool
-    """Whether the call has had an earlier attempt, as a hedge has too."""
-    _is_settled: bool = False
-    """Whether an outcome has been recorded."""
-    _is_closed: bool = False
-    """Whether the request has stopped counting as in flight."""
-
-    @property
-    def _balancer(self) -> LoadBalancer:
-        return self._endpoint.service.balancer
-
-    @property
-    def is_orphaned(self) -> bool:
-        """Whether the instance has left the service catalog since the request was sent."""
-        return self.node_id not in self._endpoint.service.instances
-
-    @property
-    def distance(self) -> float:
-        """The round-trip time to the instance's place."""
-        return self._candidate.distance
-
-    def is_queued(self, now: float) -> bool:
-        """Return whether the instance's overload explains why there has been no response."""
-        return self._backlog.explains_wait(self.since, now)
-
-    def record_response(self, load: LoadReport | None, now: float) -> None:
-        """Record a response and close the attempt. Once it is decoded, call `record_outcome`."""
-        if self._is_settled:
-            # The attempt already has an outcome, for example because a hedge has overtaken it.
-            self.close()
-            return
-        self._is_settled = True
-        service = self._endpoint.service
-        averages = self._endpoint.averages
-        candidate = self._candidate
-
-        # Responses that arrive together say much the same about the instance's load, so we only
-        # update estimates that are older than `SAMPLE_INTERVAL`. The last call in flight always
-        # counts, because no other would correct them.
-        is_load_stale = now - candidate.reported_at >= SAMPLE_INTERVAL
-        is_latency_stale = now - averages.sampled_at >= SAMPLE_INTERVAL
-        if is_load_stale or is_latency_stale or len(candidate.calls) <= 1:
-            averages.add_latency(now - self.since, now)
-            service.balancer.record_response(candidate, averages, load, now)
-            self._record_completion(load, now)
-            if candidate.place and load is not None:
-                # The "service time" of an HTTP request already includes the network.
-                handler_time = 0.0 if self._endpoint.function == "*" else load.service_us * 1e-6
-                round_trip = max(0.0, now - self.since - handler_time)
-                candidate.round_trip = min(candidate.round_trip, round_trip)
-
-        if self._permit is not None:
-            self._permit.succeeded(now)
-        # This is `close`, except that the caller already holds the lock and the permit is spent.
-        service.balancer.ended(candidate, self._number)
-        self._is_closed = True
-
-    def _record_completion(self, load: LoadReport | None, now: float) -> None:
-        reported = 0 if load is None else load.in_flight
-        self._backlog.completed(self.since, now, max(reported, len(self._candidate.calls) - 1))
-
-    def record_overload(self, error: BaseException, now: float, *, was_shed: bool) -> None:
-        """Record a call that was shed or timed out in a queue, which isn't the instance's fault."""
-        self._is_settled = True
-        self._backlog.overflowed(now, was_shed=was_shed)
-        self._endpoint.overloaded[self.node_id] = self._backlog
-        if self.instance.cluster:
-            # The other forwarders lead to the same queue, and would waste the call's only retry.
-            for each in self._endpoint.service.places.get(self._candidate.place, ()):
-                self._endpoint.overloaded[each.node_id] = self._backlog
-        self.record_duration(error, now)
-        for split in self._endpoint.service.splits:
-            self._count_for_version(split, "overloaded")
-
-    def excuse(self, now: float) -> None:
-        """Record that the caller is at fault, so that no later outcome counts for anything."""
-        if not self._is_settled:
-            self._is_settled = True
-            self.record_duration(BaseException(), now)  # The metrics show it as cancelled.
-
-    def missed_short_deadline(self, now: float) -> None:
-        """Record a timeout that was too short to count against the circuit."""
-        endpoint = self._endpoint
-        is_usually_enough = now - self.since >= endpoint.fair_timeout(is_imposed=False)
-        if not (endpoint.averages.latency and is_usually_enough) or self.is_queued(now):
-            self.excuse(now)
-        elif not self._is_settled:
-            # Compare the instance with its peers, as if its handler had raised. If all deadlines
-            # are this short, an instance that hangs would otherwise keep its calls forever.
-            self._is_settled = True
-            self.record_outcome(RemoteError("it did not respond in time"), now)
-
-    def record_untimed_response(self, error: MicroosError | None, now: float) -> None:
-        """Record a response whose latency was up to the caller."""
-        self._record_circuit_success(now)
-        self.record_evidence(error, now)
-
-    def failed(self, error: MicroosError, now: float) -> None:
-        """Record a failed attempt. Only errors returned by the callee include a load report."""
-        if self._is_settled:
-            return
-        self._is_settled = True
-        load = load_of(error)
-        if load is not None:
-            self._balancer.record_load(self._candidate, load, now)
-        if is_overload(error):
-            self.record_overload(error, now, was_shed=True)
-            return
-        # A handler that starts late fails as soon as one of its own operations runs out of time.
-        if _is_timeout(error) and self.is_queued(now):
-            error.facts[TIMED_OUT_IN_QUEUE] = True
-            self.record_overload(error, now, was_shed=False)
-            return
-        # Only the instance itself can have attached a load report.
-        self._judge_instance(error, now, has_responded=load is not None)
-        if not has_declined(error):  # Instances decline calls during every rolling deployment.
-            self.record_outcome(error, now)
-
-    def _judge_instance(self, error: MicroosError, now: float, *, has_responded: bool) -> None:
-        """Tell the balancer and the circuit breaker what an error says about the instance.
-
-        The order of the cases matters, because most are special cases of `UnavailableError`.
-
-        Args:
-            has_responded: Whether the error came from the instance itself.
-        """
-        if lacks_endpoint(error):
-            self._endpoint.mark_unimplemented(self.instance)
-        elif refuses_repeats(error):
-            self._record_circuit_success(now)  # Only our catalog is out of date.
-        elif isinstance(error, UnavailableError) and error.reason == "draining":
-            self._balancer.mark_draining(self._candidate, now)
-        elif isinstance(error, OverloadedError):
-            pass  # A rate limit or a quota applies whether or not the handlers work.
-        elif _is_unavailable(error):
-            self._record_failure(now, str(error))
-        elif has_responded:
-            # The request, the handler or one of its dependencies is at fault. Only a comparison
-            # with the other instances can tell which, so the circuit stays closed.
-            self._record_circuit_success(now)
-            if outcome_of(error) != FAILED:
-                self._record_completion(load_of(error), now)
-        else:
-            pass  # The error has no load report, and says nothing about the instance's health.
-
-    def _record_circuit_success(self, now: float) -> None:
-        if self._permit is not None:
-            self._permit.succeeded(now)
-
-    def record_outcome(self, error: MicroosError | None, now: float) -> None:
-        """Record the attempt's outcome, where `error` is None for a result that was decoded."""
-        self.record_duration(error, now)
-        self.record_evidence(error, now)
-
-    def record_evidence(self, error: MicroosError | None, now: float) -> None:
-        """Count an outcome for or against the instance and its version."""
-        endpoint = self._endpoint
-        place = self._candidate.place
-        is_compared = endpoint.outliers.probations or endpoint.service.splits
-        broken = endpoint.broken if self._selector is None else endpoint.broken_for(self._selector)
-        if error is None and not is_compared and place not in broken.streaks:
-            return  # The common case, in which nothing is being compared.
-        evidence = _evidence_of(error, endpoint.name)
-        if evidence is None:
-            return
-        with shared_state.lock:
-            for split in endpoint.service.splits:
-                self._count_for_version(split, evidence)
-            if self._has_peers():
-                self._count_for_instance(evidence, error, now)
-            if evidence == "works":
-                broken.succeeded(place)
-            elif evidence in ("fails", "mismatch") and len(endpoint.service.places) > 1:
-                broken.failed(place, now)
-
-    def _count_for_instance(
-        self, evidence: Evidence, error: MicroosError | None, now: float
-    ) -> None:
-        endpoint = self._endpoint
-        outliers = endpoint.outliers
-        node_id = self.node_id
-        affinity = _affinity(self._key, self._selector)
-        if evidence == "works":
-            is_placed_by_key = self._key is not None and not self.instance.cluster
-            is_diverted = self._candidate.place != HOME and not is_placed_by_key
-            outliers.succeeded(node_id, affinity, self.since, now, is_diverted=is_diverted)
-        elif evidence in ("unavailable", "lost"):
-            outliers.unavailable(node_id)
-        else:
-            was_ejected = outliers.is_ejected(node_id)
-            outliers.failed(node_id, affinity, self.since, now, is_mismatch=evidence == "mismatch")
-            if outliers.is_ejected(node_id) and not was_ejected:
-                instance = self.instance
-                event = InstanceEjected(endpoint.name, instance.name, instance.version, str(error))
-                endpoint.observe(event)
-
-    def _has_peers(self) -> bool:
-        """Return whether outlier detection applies, because the call could have gone elsewhere."""
-        endpoint = self._endpoint
-        if endpoint.circuits is None or self.is_orphaned:
-            return False
-        selector = self._selector
-        if selector is not None and selector.cluster:
-            return False  # Such calls may have better input, which would make home look worse.
-        is_pinned = selector is not None and selector.fallback is None
-        return not is_pinned or len(endpoint.selected(selector)) > 1
-
-    def _count_for_version(self, split: TrafficSplit, evidence: Evidence) -> None:
-        endpoint = self._endpoint
-        selector = self._selector
-        if selector is None or selector.split != split.name:
-            return  # Calls that chose a version, or that belong to a tenant, may simply be worse.
-        if selector.is_by_key or self._is_retry or not selector.includes(self.instance):
-            # Chance didn't send this attempt here. If it counted, input that fails everywhere could
-            # be aimed at the canary, by choosing its key or by failing on the other version first.
-            return
-        rule = split.rule(self.instance)
-        instances = endpoint.service.instances
-        own = endpoint.service.by_cluster(endpoint.candidates).get("", ())
-        if all(split.rule(instances[each.node_id]) == rule for each in own):
-            return  # No other version serves this endpoint, so there is nothing to compare.
-
-        tally = split.tally(endpoint.function, rule)
-        if evidence == "lost":
-            tally.has_lost_calls = True
-        elif evidence == "overloaded":
-            tally.shed += 1
-        elif evidence != "works":
-            tally.add_failure(None, is_mismatch=evidence == "mismatch")
-        else:
-            tally.successes += 1
-
-    def record_duration(self, error: BaseException | None, now: float) -> None:
-        """Add the attempt to the instance's metrics, without affecting routing."""
-        service = self._endpoint.service
-        if service.attempt_durations is not None:
-            service.attempt_durations.add(
-                (service.name, self.instance.name), error, now - self.since
-            )
-
-    def timed_out(self, now: float, *, is_overtaken: bool = False) -> None:
-        """Record that no response arrived in time.
-
-        Args:
-            is_overtaken: Whether a hedge has responded instead. The metrics then show the attempt
-                as cancelled rather than failed.
-        """
-        if not self._is_settled:
-            self._is_settled = True
-            # The metrics count anything that isn't an `Exception` as a cancellation.
-            outcome = BaseException() if is_overtaken else UncertainError()
-            if self.is_queued(now):
-                self.record_overload(outcome, now, was_shed=False)
-                return
-            self.record_duration(outcome, now)
-            self.record_evidence(UncertainError(), now)
-            self._record_failure(now, f"node {self.instance.name!r} did not respond in time")
-
-    def close(self) -> None:
-        """Release the attempt's in-flight count and circuit permit. This method is idempotent."""
-        if self._is_closed:
-            return
-        with shared_state.lock:
-            self._balancer.ended(self._candidate, self._number)
-            self._is_closed = True
-            if self._permit is not None:
-                self._permit.dropped()
-
-    def _record_failure(self, now: float, failure: str) -> None:
-        self._endpoint.last_failure = failure
-        self._balancer.failed(self._candidate, now)
-        if self._permit is not None:
-            self._permit.failed(now)
-
-
-def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
-    """Return what an attempt's outcome shows about its instance, if anything."""
-    if error is None:
-        return "works"
-    if isinstance(error, OverloadedError):
-        return None  # No handler ran.
-    if is_mismatch(error, endpoint):
-        return "mismatch"
-    if outcome_of(error) != FAILED:
-        return "works"
-    if not _is_unavailable(error):
-        return "fails"
-    return "lost" if error.reason == "connection_lost" else "unavailable"
-
-
-def _is_timeout(error: MicroosError) -> bool:
-    cause = root_cause(error)
-    # `deadline` is also the default reason of the errors that an application raises.
-    return cause.reason == "deadline" and origin_of(cause) == "microos"
-
-
-def _is_unavailable(error: MicroosError) -> bool:
-    """Return whether an error shows that the instance didn't take the call or didn't respond."""
-    # A built-in service passes on the errors of its dependencies, along with its load.
-    if isinstance(error, UPSTREAM_ERRORS) and load_of(error) is not None:
-        return False
-    return isinstance(error, UnavailableError | UncertainError)
