@@ -5,7 +5,7 @@
 | The application | `_tasks.py` enqueues, `_function.py` declares, `_current.py` serves a task |
 | Whoever has a task's ID | `_handle.py` reads its state and its result, and changes it |
 | Every node | `_store.py` submits and looks up, `_results.py` waits, `_inspector.py` lists |
-| The Raft log | `_state_machine.py`, with `_table.py`, `_placement.py` and `_dependencies.py` |
+| The Raft log | `_state_machine.py`, which lists its parts |
 | The leader | `_timer.py` reports the time, `_delayed_events.py` publishes |
 | A worker | `_worker.py` takes `_assignments.py`, and runs `_attempt.py` or `_process_pool.py` |
 | Sagas | `_steps.py` runs steps in a worker, and `_sagas.py` stores them in the Raft log |

@@ -19,13 +19,13 @@ from microos.task._record import (
     TaskState,
     UnixTime,
 )
-from microos.task._schedules import AdvanceSchedule
 
 _Span = Annotated[bytes, msgspec.Meta(max_length=limits.EVENT_TRACE_CONTEXT_MAX)]
 _Value = Annotated[bytes, msgspec.Meta(max_length=limits.TASK_ENCODED_MAX)]
 _Label = Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
 _StepName = Annotated[str, msgspec.Meta(max_length=limits.TASK_STEP_NAME_LENGTH)]
 _Message = Annotated[str, msgspec.Meta(max_length=limits.HANDLER_ERROR_LENGTH)]
+_CronText = Annotated[str, msgspec.Meta(max_length=limits.CRON_EXPRESSION_LENGTH)]
 _Rate = Annotated[float, msgspec.Meta(ge=limits.TASK_RATE_MIN, le=limits.TASK_RATE_MAX)]
 _Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 32)]
 
@@ -244,6 +244,37 @@ class TaskBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ]
     time: UnixTime
     """The sender's clock. It dates what the batch causes, but never makes anything due."""
+
+
+# What a cron ticker decides (`_schedules.py`).
+
+
+class ScheduleSpec(msgspec.Struct, frozen=True, array_like=True):
+    """The options of `Service.cron` that concern the schedule."""
+
+    expression: _CronText
+    timezone: _CronText
+    overlap: Literal["skip", "allow"]
+    catch_up: UnixTime
+
+
+class ScheduledRun(msgspec.Struct, frozen=True, array_like=True):
+    id: TaskId
+    arguments: Annotated[bytes, msgspec.Meta(max_length=limits.KIB)]
+    span: _Span
+
+
+class AdvanceSchedule(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Create or update a schedule, and enqueue its run if one is due."""
+
+    name: TaskName
+    expected_cursor: UnixTime | None
+    """None if the schedule is expected not to exist."""
+    spec: ScheduleSpec
+    cursor: UnixTime
+    next_tick: UnixTime
+    missed: Annotated[int, msgspec.Meta(ge=0, le=limits.CRON_MISSED_MAX)] = 0
+    run: ScheduledRun | None = None
 
 
 # What the leader decides.

@@ -29,12 +29,12 @@ from microos._endpoints.endpoint import Endpoint
 from microos.errors import LimitError, UnavailableError, UncertainError
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
 from microos.sync._lock import Lease
-from microos.task._commands import Verdict
+from microos.task._commands import AdvanceSchedule, ScheduledRun, ScheduleSpec, Verdict
 from microos.task._cron import CronExpression, CronSchedule
 from microos.task._function import takes_tick
 from microos.task._inspector import TaskInspector
 from microos.task._record import TIME_MAX, service_of
-from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord, ScheduleSpec
+from microos.task._schedules import ScheduleRecord
 from microos.task._state_machine import TaskStateMachine
 
 TIMEOUT = 5.0

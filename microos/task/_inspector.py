@@ -237,7 +237,7 @@ class TaskInspector:
         now = self._clock.wall()
         match request:
             case ReadSchedule(name):
-                return TaskReading(now, schedule=self._state_machine.schedules.get(name))
+                return TaskReading(now, schedule=self._state_machine.schedules.records.get(name))
             case FindFunction(name):
                 return TaskReading(now, is_known=self._knows(name))
             case ListTasks():
@@ -265,7 +265,7 @@ class TaskInspector:
 
         schedules = [
             self._schedule_status(name, stored)
-            for name, stored in sorted(state_machine.schedules.items())
+            for name, stored in sorted(state_machine.schedules.records.items())
             if not stored.has_expired(now)
         ]
 

@@ -26,6 +26,7 @@ from typing import Literal
 
 from microos._base import limits
 from microos.task._commands import AddCompensation, RecordStep, TaskAction, Verdict
+from microos.task._entry import CurrentEntry
 from microos.task._record import (
     CompensatedTask,
     StoredCompensation,
@@ -35,79 +36,120 @@ from microos.task._record import (
     task_key,
 )
 from microos.task._table import RUNNING_SHARE_OF_FREE_SPACE, TaskTable
+from microos.task._worker_table import WorkerTable
 
 
-def fenced_task(tasks: TaskTable, request: RecordStep | AddCompensation) -> TaskRecord | None:
-    """Return a request's task, or None unless the request comes from its running attempt."""
-    task = tasks.get(task_key(request.name, request.id))
-    if task is None or task.state != "running" or task.name != request.name:
-        return None
-    return task if task.fence == request.fence else None
+class Sagas:
+    def __init__(self, entry: CurrentEntry, tasks: TaskTable, workers: WorkerTable) -> None:
+        self._entry = entry
+        self._tasks = tasks
+        self._workers = workers
+
+    def _fenced_task(self, request: RecordStep | AddCompensation) -> TaskRecord | None:
+        """Return a request's task, or None unless the request comes from its running attempt."""
+        task = self._tasks.get(task_key(request.name, request.id))
+        if task is None or task.state != "running" or task.name != request.name:
+            return None
+        return task if task.fence == request.fence else None
+
+    def record_step(self, request: RecordStep) -> Verdict:
+        task = self._fenced_task(request)
+        if task is None:
+            return "stale"
+        if _has_name(task.steps, request.step):
+            return "ignored"  # The acknowledgment was lost.
+        if len(task.steps) >= limits.TASK_STEPS_MAX or len(request.data) > _space_left(task):
+            return "too_large"
+
+        step = StoredStep(
+            request.step, task.attempts, request.started, self._entry.wall_time, request.data
+        )
+        task.steps += (step,)
+        task.interruptions = 0  # Recycled workers mustn't fail a task that is making progress.
+        key = task_key(request.name, request.id)
+        if self._tasks.exceeds_share(key, task, RUNNING_SHARE_OF_FREE_SPACE):
+            return "full"
+        self._tasks.put(key, task)
+        return "done"
+
+    def add_compensation(self, request: AddCompensation) -> Verdict:
+        # A refused request uses up a number too. Changing that would change how old entries replay.
+        serial = self._entry.next_serial()
+        task = self._fenced_task(request)
+        if task is None:
+            return "stale"
+        if _has_name(task.compensations, request.compensation):
+            return "ignored"
+        size = len(request.arguments)
+        if len(task.compensations) >= limits.TASK_COMPENSATIONS_MAX or size > _space_left(task):
+            return "too_large"
+        key = task_key(request.function, request.compensation_id)
+        if self._tasks.knows(key):
+            return "conflict"
+
+        compensation = TaskRecord(
+            name=request.function,
+            payload=request.arguments,
+            span=task.span,
+            enqueued=self._entry.wall_time,
+            priority=task.priority,
+            serial=serial,
+            state="blocked",
+            routing=TaskRouting(task.routing.region),
+            compensates=CompensatedTask(request.id, request.name),
+            next_compensation=task.compensations[-1].key if task.compensations else "",
+        )
+        if self._tasks.exceeds_share(key, compensation, RUNNING_SHARE_OF_FREE_SPACE):
+            return "full"
+        self._tasks.put(key, compensation)
+        stored = StoredCompensation(
+            name=request.compensation,
+            attempt=task.attempts,
+            registered=self._entry.wall_time,
+            function=request.function,
+            id=request.compensation_id,
+            size=size,
+        )
+        task.compensations += (stored,)
+        self._tasks.put(task_key(request.name, request.id), task)
+        return "done"
+
+    def settle_compensations(self, key: str, task: TaskRecord) -> list[str]:
+        """Discard or release the compensations that have waited for a task to finish.
+
+        Returns:
+            The keys of the discarded ones.
+        """
+        due_compensations = _take_due_compensations(task)
+        if task.is_failed_compensation:
+            self._tasks.shorten_errors_if_full(key, task)  # It can't be evicted.
+        discarded: list[str] = []
+        if task.state == "succeeded":
+            discarded = self._discard_compensations(task)
+        if due_compensations:
+            # The code of a cancelled attempt runs on until its worker has stopped it.
+            if (attempt := self._workers.attempt(task.fence)) is not None:
+                attempt.compensations = due_compensations
+            else:
+                self.release_compensations(due_compensations)
+        return discarded
+
+    def release_compensations(self, keys: tuple[str, ...]) -> None:
+        for key in keys:
+            self._entry.work += self._tasks.work_to_read(key)
+            compensation = self._tasks[key]
+            compensation.enqueued = self._entry.wall_time
+            self._tasks.queue(key, compensation, self._entry.wall_time)
+
+    def _discard_compensations(self, task: TaskRecord) -> list[str]:
+        keys = [each.key for each in task.compensations]
+        for key in keys:
+            self._entry.work += self._tasks.work_to_read(key)
+            self._tasks.remove(key)
+        return keys
 
 
-def record_step(tasks: TaskTable, request: RecordStep, now: float) -> Verdict:
-    task = fenced_task(tasks, request)
-    if task is None:
-        return "stale"
-    if _has_name(task.steps, request.step):
-        return "ignored"  # The acknowledgment was lost.
-    if len(task.steps) >= limits.TASK_STEPS_MAX or len(request.data) > _space_left(task):
-        return "too_large"
-
-    step = StoredStep(request.step, task.attempts, request.started, now, request.data)
-    task.steps += (step,)
-    task.interruptions = 0  # Recycled workers mustn't fail a task that is making progress.
-    key = task_key(request.name, request.id)
-    if tasks.exceeds_share(key, task, RUNNING_SHARE_OF_FREE_SPACE):
-        return "full"
-    tasks.put(key, task)
-    return "done"
-
-
-def add_compensation(
-    tasks: TaskTable, request: AddCompensation, *, now: float, serial: int
-) -> Verdict:
-    task = fenced_task(tasks, request)
-    if task is None:
-        return "stale"
-    if _has_name(task.compensations, request.compensation):
-        return "ignored"
-    size = len(request.arguments)
-    if len(task.compensations) >= limits.TASK_COMPENSATIONS_MAX or size > _space_left(task):
-        return "too_large"
-    key = task_key(request.function, request.compensation_id)
-    if tasks.knows(key):
-        return "conflict"
-
-    compensation = TaskRecord(
-        name=request.function,
-        payload=request.arguments,
-        span=task.span,
-        enqueued=now,
-        priority=task.priority,
-        serial=serial,
-        state="blocked",
-        routing=TaskRouting(task.routing.region),
-        compensates=CompensatedTask(request.id, request.name),
-        next_compensation=task.compensations[-1].key if task.compensations else "",
-    )
-    if tasks.exceeds_share(key, compensation, RUNNING_SHARE_OF_FREE_SPACE):
-        return "full"
-    tasks.put(key, compensation)
-    stored = StoredCompensation(
-        name=request.compensation,
-        attempt=task.attempts,
-        registered=now,
-        function=request.function,
-        id=request.compensation_id,
-        size=size,
-    )
-    task.compensations += (stored,)
-    tasks.put(task_key(request.name, request.id), task)
-    return "done"
-
-
-def take_due_compensations(task: TaskRecord) -> tuple[str, ...]:
+def _take_due_compensations(task: TaskRecord) -> tuple[str, ...]:
     """Return the keys of the compensations whose turn comes now that a task has finished."""
     keys = []
     if task.compensations_triggered:

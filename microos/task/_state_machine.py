@@ -1,8 +1,14 @@
 """State machine 13: the task queue, which also stores cron schedules and delayed events.
 
-    enqueue ─▶ blocked ─▶ scheduled ─▶ queued ─▶ running ─▶ succeeded
-                                         ▲          │  ├──▶ failed
-                                         └ retrying ◀  └──▶ cancelled
+It hands each command to the part that is responsible for it:
+
+    `_requests.py`      enqueues and changes tasks
+    `_assigner.py`      gives them to workers
+    `_outcomes.py`      ends their attempts
+    `_lifecycle.py`     lets them wait and finish
+    `_sagas.py`         stores steps and compensations
+    `_schedules.py`     enqueues the runs of cron schedules
+    `_event_table.py`   stores delayed events
 
 The state machine knows every task (`_table.py`) and every worker's free capacity
 (`_worker_table.py`). It assigns a task while it applies the command that made the task runnable or
@@ -22,23 +28,19 @@ Invariants:
 Models: the queues, limits and unique jobs of Oban and River, and RQ's `depends_on`.
 """
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
-from heapq import heapify, heappop, heapreplace
 from math import inf
 
 import msgspec
 
-from microos._base import limits
 from microos._base.codec import encode_in_parts
 from microos._base.types import SessionId, pack_position
-from microos.errors import RemoteProtocolError
-from microos.event._record import decode_record
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
+from microos.task._assigner import Assigner
 from microos.task._commands import (
-    ACCEPTED,
     AddCompensation,
+    AdvanceSchedule,
     AdvanceTasks,
     AttemptOutcome,
     ChangeTask,
@@ -46,7 +48,6 @@ from microos.task._commands import (
     DelayEvent,
     EnqueueTask,
     FinishAttempt,
-    FunctionSpec,
     PauseWorker,
     RecordStep,
     RegisterWorker,
@@ -59,83 +60,18 @@ from microos.task._commands import (
     Verdict,
 )
 from microos.task._dependencies import Dependencies, DependenciesState
-from microos.task._placement import Placement
-from microos.task._record import (
-    DECLARED_ERROR,
-    FINISHED,
-    TIME_MAX,
-    WAITING,
-    Number,
-    TaskRecord,
-    TaskReference,
-    TaskRouting,
-    TaskState,
-    UnixTime,
-    event_key,
-    id_of,
-    is_event_key,
-    service_of,
-    task_key,
-)
-from microos.task._sagas import add_compensation, forbids, record_step, take_due_compensations
-from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleRecord
-from microos.task._table import (
-    TaskTable,
-    TaskTableState,
-    first_time,
-    key_of,
-    keys_until,
-    priority_of,
-)
-from microos.task._worker_table import AHEAD_WINDOW, AssignedAttempt, WorkerTable, WorkerTableState
+from microos.task._entry import WORK_MAX, CurrentEntry, TasksChanged
+from microos.task._event_table import DelayedEventTable
+from microos.task._lifecycle import Lifecycle
+from microos.task._outcomes import AttemptOutcomes
+from microos.task._record import TIME_MAX, Number, UnixTime, task_key
+from microos.task._requests import TaskRequests
+from microos.task._sagas import Sagas
+from microos.task._schedules import ScheduleRecord, Schedules
+from microos.task._table import TaskTable, TaskTableState, first_time
+from microos.task._worker_table import WorkerTable, WorkerTableState
 
 NUMBER = 13
-
-RELEASES_MAX = 1024
-"""The number of tasks that one command may release or expire, so that it can't block the loop."""
-
-WORK_MAX = 16_384
-"""A command gets this many units of work for its operations, and as many again for assignments.
-
-A small operation can touch much: a unit is a dependency, a worker or part of a stored task. Units
-decide what an entry does, so counting them differently would change how old entries replay.
-"""
-
-ASSIGNMENT_WORK = 8
-"""The work of trying to assign a task, on top of that for the workers and tasks it visits."""
-
-HISTORY_MAX = 32
-"""The number of attempts that a task lists, which covers the default budgets."""
-
-BRIEF_ERROR_LENGTH = 80
-"""How much of an error a waiting task keeps if its function has used up its share of the quota."""
-
-ISOLATE_AFTER = 2
-"""The number of workers that must die while running a task before it is isolated."""
-
-FAILED_ON_MAX = 8
-"""The number of workers that a retry remembers to avoid."""
-
-REVIEW_INTERVAL = 60.0
-REVIEWS_MAX = 5
-"""A task fails once this many reviews, so many seconds apart, have found that it fits no worker.
-
-A plain deadline would also run while the right worker is merely busy, and one that restarted with
-each new worker would never pass where workers are recycled.
-"""
-
-LANES_MAX = 64
-LANE_WAIT = 5.0
-"""An assignment visits every lane, so a task that needs one too many waits this many seconds."""
-
-
-class TasksChanged(msgspec.Struct, frozen=True):
-    """A command was applied."""
-
-    finished: tuple[str, ...]
-    """The keys of the tasks that it finished or deleted."""
-    workers: tuple[int, ...]
-    """The sessions of the workers that have something new to learn."""
 
 
 class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -162,36 +98,35 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def load(self, state: _TaskSnapshot) -> None:
         self._epoch = state.epoch
-        self._serial = state.serial
-        """The last serial or fencing number that was handed out."""
-        self._wall_time = state.wall_time
-        """The Unix time that the last command carried."""
         self._log_time = state.log_time
-        self.uptime = state.uptime
-        """Seconds of Raft log time up to the last command. Unlike a clock, this never jumps."""
         self.tasks = TaskTable(state.tasks)
         self.workers = WorkerTable(state.workers)
         self.dependencies = Dependencies(state.dependencies)
-        self.schedules = dict(state.schedules)
 
-        self._work = 0
-        # What the current command has changed.
-        self._finished: list[str] = []
-        self._notified: dict[int, None] = {}
-        self._asked_ahead: Counter[tuple[int, str]] = Counter()
-        """The current command's outcomes with `asks_ahead`, by session and function."""
+        entry = self._entry = CurrentEntry(state.serial, state.wall_time, state.uptime)
+        self._sagas = Sagas(entry, self.tasks, self.workers)
+        self._lifecycle = Lifecycle(entry, self.tasks, self.dependencies, self._sagas)
+        self._requests = TaskRequests(
+            entry, self.tasks, self.workers, self.dependencies, self._lifecycle
+        )
+        self._assigner = Assigner(entry, self.tasks, self.workers)
+        self._outcomes = AttemptOutcomes(
+            entry, self.tasks, self.workers, self._lifecycle, self._sagas, self._assigner
+        )
+        self._delayed_events = DelayedEventTable(entry, self.tasks, self._lifecycle)
+        self.schedules = Schedules(state.schedules, entry, self.tasks, self._requests)
 
     def dump(self) -> _TaskSnapshot:
         return _TaskSnapshot(
             epoch=self._epoch,
-            serial=self._serial,
-            wall_time=self._wall_time,
+            serial=self._entry.serial,
+            wall_time=self._entry.wall_time,
             log_time=self._log_time,
             uptime=self.uptime,
             tasks=self.tasks.state,
             workers=self.workers.state,
             dependencies=self.dependencies.state,
-            schedules=self.schedules,
+            schedules=self.schedules.records,
         )
 
     def snapshot_parts(self) -> Iterable[bytes]:
@@ -210,16 +145,16 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         verdicts: tuple[Verdict, ...] = ()
         match command:
             case TaskBatch():
-                self._wall_time = command.time
+                self._entry.wall_time = command.time
                 verdicts = tuple(self._apply_all(command.operations, session))
             case AdvanceSchedule():
-                self._wall_time = command.cursor
-                verdicts = (self._advance_schedule(command),)
+                self._entry.wall_time = command.cursor
+                verdicts = (self.schedules.advance(command),)
             case AdvanceTasks():
-                self._wall_time = command.now
+                self._entry.wall_time = command.now
                 self._advance(command)
             case SettleDelayedEvents():
-                self._settle_events(command)
+                self._delayed_events.settle(command)
 
         changed = self._conclude()  # This is what assigns the tasks.
         events.append(changed)
@@ -238,48 +173,39 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         before = self.uptime
         self._begin(stamp)
         # No clock reading comes with the end of a session.
-        self._wall_time = min(self._wall_time + self.uptime - before, TIME_MAX - 1.0)
+        self._entry.wall_time = min(self._entry.wall_time + self.uptime - before, TIME_MAX - 1.0)
         for session in sessions:
             if session in workers:
-                self._lose_worker(session)
+                self._outcomes.lose_worker(session)
         self.workers.forget_undeclared(self.uptime)
         return (self._conclude(),)
 
     def _begin(self, stamp: CommandStamp) -> None:
         """Bring the serial number and the uptime up to the log entry that is being applied."""
-        self._serial = max(self._serial, pack_position(stamp.epoch, stamp.index))
+        self._entry.serial = max(self._entry.serial, pack_position(stamp.epoch, stamp.index))
         if stamp.epoch == self._epoch:
             elapsed = max(0, stamp.time - self._log_time) / 1e6  # Log time is in microseconds.
-            self.uptime = min(self.uptime + elapsed, TIME_MAX - 1.0)
+            self._entry.uptime = min(self.uptime + elapsed, TIME_MAX - 1.0)
         else:
             # After a restore or a recovery, the sessions may belong to another history.
             self._epoch = stamp.epoch
             sessions = list(self.workers.state.workers)
             for session in sessions:
-                self._lose_worker(session, AttemptOutcome("interrupted", "the data was restored"))
+                self._outcomes.lose_worker(
+                    session, AttemptOutcome("interrupted", "the data was restored")
+                )
             if sessions:
                 self.workers.forget_undeclared(self.uptime)
         self._log_time = stamp.time
-        self._work = 0
-
-    @property
-    def _has_worked_enough(self) -> bool:
-        return self._work >= WORK_MAX
+        self._entry.work = 0
 
     def _conclude(self) -> TasksChanged:
         """Do whatever the command has made possible, and return what has changed."""
         # Releasing comes first, so that no task is left queued that a worker could start.
-        self._release_decided()
-        self._assign_all()
+        self._lifecycle.release_decided()
+        self._assigner.assign_all()
         self.tasks.evict(self.uptime)
-        changed = TasksChanged(tuple(self._finished), tuple(self._notified))
-        self._finished.clear()
-        self._notified.clear()
-        return changed
-
-    def _next_serial(self) -> int:
-        self._serial += 1
-        return self._serial
+        return self._entry.take_changes()
 
     def _apply_all(
         self, operations: tuple[TaskOperation, ...], session: SessionId
@@ -287,736 +213,65 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         is_full = False
         for operation in operations:
             if not isinstance(operation, DelayEvent):
-                yield "deferred" if self._has_worked_enough else self._apply(operation, session)
+                must_wait = self._entry.has_worked_enough
+                yield "deferred" if must_wait else self._apply(operation, session)
                 continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
-            verdict: Verdict = "full" if is_full else self._delay_event(operation)
+            verdict: Verdict = "full" if is_full else self._delayed_events.add(operation)
             is_full = verdict == "full"
             yield verdict
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:
         if isinstance(operation, RegisterWorker | PauseWorker):
-            self._work += WORK_MAX  # Each may visit all of a worker's functions and attempts.
+            self._entry.work += WORK_MAX  # Each may visit all of a worker's functions and attempts.
         elif not isinstance(operation, DelayEvent):
-            self._work += self.tasks.work_to_read(task_key(operation.name, operation.id))
+            self._entry.work += self.tasks.work_to_read(task_key(operation.name, operation.id))
 
         match operation:
             case EnqueueTask() if operation.receipt:
-                return self._enqueue_once(operation)
+                return self._requests.enqueue_once(operation)
             case EnqueueTask():
-                return self._enqueue(operation)
+                return self._requests.enqueue(operation)
             case FinishAttempt():
-                self._finish_attempt(operation)
+                self._outcomes.finish_attempt(operation)
             case UpdateAttempt():
-                self._update_attempt(operation)
+                self._outcomes.update_attempt(operation)
             case RecordStep():
-                return record_step(self.tasks, operation, self._wall_time)
+                return self._sagas.record_step(operation)
             case AddCompensation():
-                return self._add_compensation(operation)
+                return self._sagas.add_compensation(operation)
             case ChangeTask():
-                return self._change(operation)
+                return self._requests.change(operation)
             case RescheduleTask():
-                return self._reschedule(operation)
+                return self._requests.reschedule(operation)
             case RegisterWorker():
                 self.workers.register(session, operation, self.uptime)
             case PauseWorker():
-                self._pause_worker(session, operation)
+                self._outcomes.pause_worker(session, operation)
         return "done"
-
-    # Enqueuing.
-
-    def _enqueue(self, request: EnqueueTask) -> Verdict:
-        """Store a task, unless its ID is taken or its dependencies are invalid."""
-        key = task_key(request.name, request.id)
-        existing = self.tasks.recall(key)
-        if existing is not None and not existing.frees_id:
-            if existing.name != request.name:
-                return "conflict"
-            is_part_of_saga = existing.is_saga or existing.compensates is not None
-            may_replace = request.replace and existing.state in WAITING and not is_part_of_saga
-            if not may_replace:
-                return "ignored"
-
-        dependency_keys = self._resolve(request.after, request.name)
-        if isinstance(dependency_keys, str):
-            return dependency_keys
-        if dependency_keys and key in self.dependencies.dependents:
-            self._work += RELEASES_MAX  # Only then does it take a search to rule out a cycle.
-        if self.dependencies.may_form_cycle(key, dependency_keys, RELEASES_MAX):
-            return "cycle"
-
-        task = TaskRecord(
-            name=request.name,
-            payload=request.arguments,
-            span=request.span,
-            enqueued=self._wall_time,
-            due=request.due,
-            has_own_id=request.has_own_id,
-            priority=request.priority,
-            expires=request.expires,
-            after=tuple(dependency_keys),
-            routing=TaskRouting(request.region),
-            account=request.account,
-        )
-        return self._admit(key, task)
-
-    def _enqueue_once(self, request: EnqueueTask) -> Verdict:
-        """Enqueue an outbox's row at most once. The task's ID won't do, as cancelling frees it."""
-        # A receipt is remembered like the ID of a delayed event, under a topic that can't exist.
-        key = event_key("", f"{request.name}\0{request.receipt}")
-        if self.tasks.knows(key):
-            return "ignored"
-        verdict = self._enqueue(request)
-        if verdict == "done" and request.has_expired:
-            # Free its ID now. A later row with that ID would otherwise be dropped as the duplicate
-            # of a task that is never going to run.
-            expired_key = task_key(request.name, request.id)
-            expired = self.tasks[expired_key]
-            if not expired.is_finished:
-                self._expire(expired_key, expired)
-        if verdict in ACCEPTED:
-            self.tasks.remember(key, TaskRecord(request.name), self.uptime)
-        return verdict
-
-    def _resolve(self, after: tuple[TaskReference, ...], dependent: str) -> list[str] | Verdict:
-        """Return the dependencies' keys. Bare IDs are tried in the dependent's service first."""
-        self._work += len(after)
-        keys = {each: task_key(each.name or dependent, each.id) for each in after}
-        missing = [each for each, key in keys.items() if not self.tasks.knows(key)]
-        if missing:
-            services = self.tasks.services()
-            lookups = len(missing) * len(services)
-            self._work += len(self.tasks.functions()) + lookups
-            if any(reference.name for reference in missing):
-                return "unknown_dependency"
-            if lookups > limits.TASK_ID_SEARCH_MAX:
-                return "too_many_ids"
-            for reference in missing:
-                candidates = self.tasks.keys_with_id(reference.id, services)
-                if len(candidates) != 1:
-                    return "unknown_dependency"
-                keys[reference] = candidates[0]
-        return [keys[reference] for reference in after]
-
-    def _admit(self, key: str, task: TaskRecord) -> Verdict:
-        """Store a new, replaced or retried task, if its function has room for it."""
-        task.serial = self._next_serial()
-        has_kept_space = task.compensates is not None
-        if not has_kept_space and self.tasks.exceeds_share(key, task):
-            return "full"
-        self.dependencies.unblock(key)  # The task that this one replaces may have been blocked.
-
-        unmet: list[str] = []
-        problem: str | None = None  # Why the task can't run, if a dependency can no longer succeed.
-        self._work += len(task.after)
-        states = {each: self._state_of(each) for each in dict.fromkeys(task.after)}
-        for dependency_key in task.after:
-            state = states[dependency_key]
-            if state == "succeeded":
-                continue
-            # Even a dependency that has failed counts as unmet, so that a retry waits for it.
-            unmet.append(dependency_key)
-            if state in (None, "failed", "cancelled", DECLARED_ERROR):
-                problem = _dependency_problem(dependency_key, state)
-        task.after = tuple(unmet)
-
-        if problem is not None:
-            self._fail_dependent(key, task, problem)
-        elif unmet:
-            task.state = "blocked"
-            self.dependencies.block(key, unmet)
-            self.tasks.put(key, task)
-        else:
-            self._schedule(key, task)
-        return "done"
-
-    def _state_of(self, key: str) -> str | None:
-        self._work += self.tasks.work_to_read(key)
-        task = self.tasks.recall(key)
-        return None if task is None else _state_for_dependents(task)
-
-    def _fail_dependent(self, key: str, task: TaskRecord, problem: str) -> None:
-        # Every declined card would otherwise cause an alert for the receipt that wasn't sent.
-        reason = DECLARED_ERROR if problem.endswith(_DECLARED_FATE) else "dependency"
-        self._finish(key, task, "failed", problem, reason)
-
-    def _schedule(self, key: str, task: TaskRecord) -> None:
-        task.state = "queued" if task.due is None else "scheduled"
-        self.tasks.put(key, task)
-
-    def _release_decided(self) -> None:
-        """Schedule or fail the blocked tasks whose dependencies have finished."""
-        decided = self.dependencies.state.decided
-        for _ in range(RELEASES_MAX):
-            if not decided:
-                return
-            # Both branches unblock the task, which removes it from `decided`. A failure may add its
-            # own dependents, so we can't simply iterate.
-            key, problem = next(iter(decided.items()))
-            task = self.tasks[key]
-            if problem:
-                self._fail_dependent(key, task, problem)
-                continue
-            task.after = self.dependencies.unblock(key)
-            if task.due is None:
-                self._queue_now(key, task)
-            else:
-                self._schedule(key, task)
-
-    def _queue_now(self, key: str, task: TaskRecord) -> None:
-        """Queue a task behind those that are already waiting for a worker."""
-        task.due = self._wall_time
-        task.state = "queued"
-        self.tasks.put(key, task)
-
-    # Compensations.
-
-    def _add_compensation(self, request: AddCompensation) -> Verdict:
-        serial = self._next_serial()
-        return add_compensation(self.tasks, request, now=self._wall_time, serial=serial)
-
-    def _settle_compensations(self, key: str, task: TaskRecord) -> None:
-        """Discard or release the compensations that have waited for a task to finish."""
-        due_compensations = take_due_compensations(task)
-        if task.is_failed_compensation:
-            self._shorten_errors_if_full(key, task)  # It can't be evicted.
-        if task.state == "succeeded":
-            self._discard_compensations(task)
-        if due_compensations:
-            # The code of a cancelled attempt runs on until its worker has stopped it.
-            if (attempt := self.workers.attempt(task.fence)) is not None:
-                attempt.compensations = due_compensations
-            else:
-                self._release_compensations(due_compensations)
-
-    def _release_compensations(self, keys: tuple[str, ...]) -> None:
-        for key in keys:
-            self._work += self.tasks.work_to_read(key)
-            compensation = self.tasks[key]
-            compensation.enqueued = self._wall_time
-            self._queue_now(key, compensation)
-
-    def _discard_compensations(self, task: TaskRecord) -> None:
-        for compensation in task.compensations:
-            key = compensation.key
-            self._work += self.tasks.work_to_read(key)
-            self.tasks.remove(key)
-            self._announce_end(key, None)
-
-    # Changes by applications and operators.
-
-    def _change(self, request: ChangeTask) -> Verdict:
-        key = task_key(request.name, request.id)
-        task = self.tasks.recall(key)
-        # Only the name in the command has been authorized.
-        if task is None or task.name != request.name:
-            return "ignored"
-        if request.if_state not in (None, task.state):
-            return "ignored"
-        if forbids(task, request.action):
-            return "forbidden"
-        if request.action == "retry":
-            return self._retry(key, task)
-        # Deleting a task cancels it first, which stops its attempt, fails its dependents and
-        # releases its compensations.
-        if task.state not in FINISHED:
-            self._cancel(key, task)
-        if request.action == "delete":
-            self.tasks.remove(key)
-            return "done"
-        return "done" if task.state == "cancelled" else "ignored"
-
-    def _cancel(self, key: str, task: TaskRecord) -> None:
-        if task.state == "running":
-            attempt = self.workers.attempt(task.fence)
-            assert attempt is not None
-            # The attempt keeps its capacity until its worker reports that it has stopped.
-            attempt.is_cancelled = True
-            self._notified[self.workers.sessions[task.fence]] = None
-            self._add_to_history(task, "cancelled", "")
-        self._finish(key, task, "cancelled", "", "cancelled")
-
-    def _retry(self, key: str, task: TaskRecord) -> Verdict:
-        if task.state not in ("failed", "cancelled"):
-            return "ignored"
-        if self.tasks.get(key) is None:
-            return "ignored"  # Only its outcome is remembered, so there are no arguments to run.
-        fresh = TaskRecord(
-            name=task.name,
-            payload=task.payload,
-            span=task.span,
-            enqueued=self._wall_time,
-            has_own_id=task.has_own_id,
-            priority=task.priority,
-            after=task.after,
-            attempts=task.attempts,
-            history=task.history,
-            routing=task.routing,
-            account=task.account,
-            steps=task.steps,
-            compensates=task.compensates,
-            retried_origin=task.origin,
-        )
-        return self._admit(key, fresh)
-
-    def _reschedule(self, request: RescheduleTask) -> Verdict:
-        key = task_key(request.name, request.id)
-        task = self.tasks.get(key)
-        if task is None or task.name != request.name or task.state not in WAITING:
-            return "ignored"
-        if forbids(task, "reschedule"):
-            return "forbidden"
-        task.due = request.due
-        if task.state == "blocked":
-            self.tasks.put(key, task)
-        elif task.due is None:
-            self._queue_now(key, task)
-        else:
-            self._schedule(key, task)
-        return "done"
-
-    # Assignment.
-
-    def _assign_all(self) -> None:
-        """Assign tasks until none can start. Functions take turns, one task at a time."""
-        turns = self.workers.state.turns
-        self.workers.review_stalled(self.tasks.changed_queues, self.uptime)
-        # Assignments get a budget of their own, or a stream of large commands could starve them.
-        self._work = 0
-
-        # The function whose last assignment is the oldest is at the top of the heap.
-        order = [(turns[name].last_fence, name) for name in sorted(self._assignable())]
-        heapify(order)
-        passed: list[str] = []
-        while order and not self._has_worked_enough:
-            _, name = order[0]
-            if self._assign_next(name):
-                heapreplace(order, (turns[name].last_fence, name))
-            else:
-                heappop(order)
-                passed.append(name)
-        self._assign_urgent_ahead()
-        self._assign_ahead()
-        self.tasks.changed_queues.clear()
-
-        for name in passed:
-            if name in self.tasks.queues:
-                self.workers.state.stalled[name] = self._stalled_until(name)
-            if order:
-                # It goes to the back, or it could use up the budget of every command.
-                turns[name].last_fence = self._next_serial()
-
-    def _assign_urgent_ahead(self) -> None:
-        """Send a new task to where less urgent ones are waiting, or they would start before it."""
-        workers = self.workers.state.workers
-        for name in sorted(self.tasks.changed_queues):
-            # The worker that was given a task last is the least likely to be stuck.
-            sessions = self.workers.offers.get(name, ())
-            for session in sorted(sessions, key=lambda each: (-workers[each].last_fence, each)):
-                while not self._has_worked_enough and self._is_next_urgent(name, session):
-                    if not self._assign_next_ahead(name, session):
-                        break
-
-    def _is_next_urgent(self, name: str, session: int) -> bool:
-        entry = self._head_of_queue(name)
-        if entry is None:
-            return False
-        return self.workers.holds_less_urgent(session, name, priority_of(entry), self.uptime)
-
-    def _head_of_queue(self, name: str) -> bytes | None:
-        lanes = self.tasks.queues.get(name)
-        return min(queue[0] for queue in lanes.values()) if lanes else None
-
-    def _assign_ahead(self) -> None:
-        """Give a worker two more tasks for each quick one, from those that no free worker took.
-
-        Only progress earns such tasks, so a worker that is stuck gets none (`_slots.py`).
-        """
-        for (session, name), count in self._asked_ahead.items():
-            if self._has_worked_enough or self._would_starve_others(session):
-                continue
-            for _ in range(2 * count):
-                if self._has_worked_enough or not self._assign_next_ahead(name, session):
-                    break
-        self._asked_ahead.clear()
-
-    def _would_starve_others(self, session: int) -> bool:
-        """Return whether another function needs one of this worker's children to become free."""
-        functions = self.workers.state.workers[session].registration.functions
-        self._work += len(functions)
-        return any(
-            each.uses_process
-            and each.name in self.tasks.queues
-            and not (each.may_be_assigned_ahead and (session, each.name) in self._asked_ahead)
-            and self.workers.is_below_concurrency(session, each)
-            and self.workers.allowed_at(each.name) <= self.uptime
-            for each in functions
-        )
-
-    def _assign_next_ahead(self, name: str, session: int) -> bool:
-        entry = self._head_of_queue(name)
-        if entry is None or name not in self.workers.offers:
-            return False
-        key = key_of(entry)
-        self._work += (
-            ASSIGNMENT_WORK + self.tasks.work_to_read(key) + len(self.workers.offers[name])
-        )
-        task = self.tasks[key]
-        if not self._placement(name).place_ahead(task, session):
-            return False
-        self._assign(key, task, session, is_ahead=True)
-        return True
-
-    def _assignable(self) -> set[str]:
-        """Return the functions that may have a task which can start."""
-        waiting = self.tasks.queues.keys() & self.workers.offers.keys()
-        return waiting.difference(self.workers.state.stalled)
-
-    def _stalled_until(self, name: str) -> float:
-        times = [self.workers.allowed_at(name), *self._placement(name).trial_times()]
-        return min((time for time in times if time > self.uptime), default=inf)
-
-    def _assign_next(self, name: str) -> bool:
-        """Assign a function's next task, or return False if none of its tasks can start."""
-        offers = self.workers.offers[name].items()
-        self._work += ASSIGNMENT_WORK + len(offers)
-        if self.workers.allowed_at(name) > self.uptime:
-            return False
-        if not any(self.workers.has_capacity(*offer, is_isolated=False) for offer in offers):
-            return False  # This is the usual case with a backlog, so don't decode any task.
-
-        # Isolated tasks go first, and otherwise the lanes merge into one order.
-        lanes = self.tasks.queues.get(name, {})
-        heads = [(not is_isolated, queue[0]) for (is_isolated, _), queue in lanes.items()]
-        placement = self._placement(name)
-        for _, entry in sorted(heads):
-            key = key_of(entry)
-            self._work += self.tasks.work_to_read(key) + len(offers)
-            task = self.tasks[key]
-            session = placement.place(task)
-            if session is not None:
-                self._assign(key, task, session)
-                return True
-        return False
-
-    def _placement(self, name: str) -> Placement:
-        return Placement(self.workers, name, self.uptime)
-
-    def _assign(self, key: str, task: TaskRecord, session: int, *, is_ahead: bool = False) -> None:
-        task.state = "running"
-        task.fence = self._next_serial()
-        task.attempts += 1
-        task.worker = self.workers.state.workers[session].registration.node_name
-        task.started = self._wall_time
-        task.progress = None
-        task.progress_message = ""
-        task.progress_data = b""
-        self.tasks.put(key, task)
-        function = self.workers.offers[task.name][session]
-        attempt = AssignedAttempt(key, function, task.is_isolated, priority=task.priority)
-        if is_ahead:
-            attempt.may_wait_until = self.uptime + AHEAD_WINDOW
-        self.workers.assign(session, task.fence, attempt, self.uptime)
-        self._notified[session] = None
-
-    # Workers and their attempts.
-
-    def _pause_worker(self, session: int, request: PauseWorker) -> None:
-        if not self.workers.pause(session, request.generation):
-            return
-        worker = self.workers.state.workers[session]
-        for fence in [fence for fence in worker.attempts if fence > request.accepted]:
-            self._end_attempt(fence, AttemptOutcome("unstarted"))
-
-    def _lose_worker(self, session: int, outcome: AttemptOutcome | None = None) -> None:
-        """Remove a worker, and end its attempts with `outcome` or else with their likely fate."""
-        worker = self.workers.state.workers[session]
-        for fence, attempt in list(worker.attempts.items()):
-            # A task can only have killed the worker if it ran in the worker's own process.
-            is_innocent = worker.is_paused or attempt.function.uses_process
-            problem = f"the worker {worker.registration.node_name} exited or lost its lease"
-            presumed = AttemptOutcome("interrupted" if is_innocent else "crashed", problem)
-            self._end_attempt(fence, outcome or presumed, is_worker_lost=True)
-        self.workers.remove(session, self.uptime)
-        self._notified[session] = None
-
-    def _finish_attempt(self, report: FinishAttempt) -> None:
-        key = task_key(report.name, report.id)
-        attempt = self.workers.attempt(report.fence)
-        if attempt is not None:
-            if attempt.key == key and attempt.function.name == report.name:
-                if report.asks_ahead:
-                    self._asked_ahead[self.workers.sessions[report.fence], report.name] += 1
-                self._end_attempt(report.fence, report.outcome)
-            return
-
-        # The worker has lost its session. Its success counts unless a new attempt has started.
-        task = self.tasks.get(key)
-        if task is None or task.name != report.name or task.fence != report.fence:
-            return
-        if task.is_saga:
-            return  # The function may have returned only because it couldn't store a step.
-        has_been_assigned = task.fence != 0
-        if has_been_assigned and task.state in WAITING and report.outcome.kind == "succeeded":
-            self._succeed(key, task, report.outcome)
-
-    def _end_attempt(
-        self, fence: int, outcome: AttemptOutcome, *, is_worker_lost: bool = False
-    ) -> None:
-        """Free an attempt's capacity, and decide what becomes of its task."""
-        attempt = self.workers.attempt(fence)
-        assert attempt is not None
-        session = self.workers.sessions[fence]
-        self.workers.release(fence)
-        if attempt.is_cancelled:
-            self._release_compensations(attempt.compensations)
-            return  # By now, the key may belong to a new task.
-
-        key = attempt.key
-        task = self.tasks[key]
-        task.is_overdue = False
-        # The worker may have withdrawn the function while the attempt was running.
-        is_declared = session in self.workers.declarations.get(task.name, ())
-        if is_declared:
-            self._learn(task, session, attempt, outcome, is_worker_lost=is_worker_lost)
-        match outcome.kind:
-            case "succeeded":
-                self._succeed(key, task, outcome)
-            case "unstarted":  # The worker has handed the task back, which costs it no attempt.
-                _undo_start(task)
-                if outcome.error:  # The worker couldn't start a child process.
-                    task.error = outcome.error
-                    task.traceback = outcome.traceback or task.traceback
-                    task.was_handed_back = True
-                self._wait_again(key, task, outcome)
-            case "unfit" | "undeclared":
-                _undo_start(task)
-                task.was_handed_back = False
-                # A worker that has the function knows more about what is wrong.
-                if outcome.kind == "unfit" or not task.routing.declines.unfit:
-                    task.error = outcome.error
-                self._wait_again(key, task, outcome)
-            case "expired":
-                _undo_start(task)
-                self._expire(key, task)
-            case _:  # It has failed, crashed, or been interrupted or rejected.
-                self._record_failure(key, task, attempt.function, outcome)
-
-    def _learn(
-        self,
-        task: TaskRecord,
-        session: int,
-        attempt: AssignedAttempt,
-        outcome: AttemptOutcome,
-        *,
-        is_worker_lost: bool,
-    ) -> None:
-        """Note what an outcome says about the worker, and about where the task should go next."""
-        placement = self._placement(task.name)
-        routing = task.routing
-        could_not_start = outcome.kind == "unstarted" and bool(outcome.error)
-        if outcome.kind in ("succeeded", "rejected") or outcome.has_declared_error:
-            placement.note_success(session, attempt)
-        elif outcome.kind in ("failed", "crashed") or could_not_start:
-            # A task that has failed before may be poisonous, and so says nothing about the worker.
-            is_telling = could_not_start or task.failures + task.crashes == 0
-            if is_telling and not is_worker_lost:
-                self._work += len(self.workers.declarations[task.name])
-                placement.note_failure(session)
-            others = [each for each in routing.failed_on if each != session]
-            task.routing = TaskRouting(routing.region, (*others, session)[-FAILED_ON_MAX:])
-        elif outcome.is_decline:
-            self._work += len(self.workers.declarations[task.name])
-            placement.note_decline(session)
-            self.workers.refund_rate(task.name, task.fence)
-            declines = self.workers.add_decline(
-                task, session, self.uptime, is_declared=outcome.kind == "unfit"
-            )
-            review_at = (routing.review_at or self._next_review()) if declines.unfit else None
-            task.routing = msgspec.structs.replace(routing, declines=declines, review_at=review_at)
-
-    def _next_review(self) -> float:
-        """Return the next multiple of the interval, so that one command reviews many tasks."""
-        return (self.uptime // REVIEW_INTERVAL + 1) * REVIEW_INTERVAL
-
-    def _review(self, key: str, task: TaskRecord) -> None:
-        """Fail a task whose arguments have fitted no worker for too long."""
-        failed_reviews = task.routing.failed_reviews + self.workers.fits_nobody(task)
-        if failed_reviews < REVIEWS_MAX:
-            task.routing = msgspec.structs.replace(
-                task.routing, review_at=self._next_review(), failed_reviews=failed_reviews
-            )
-            self.tasks.put(key, task)
-            return
-        error = (
-            f"{task.error}; the task was enqueued for a different signature than any worker has, "
-            "and is kept until you retry it with a compatible function or delete it"
-        )
-        task.is_held = True
-        self._finish(key, task, "failed", error, "bad_request")
-
-    def _succeed(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
-        self._add_to_history(task, "succeeded", outcome.error)
-        task.data = outcome.data
-        task.traceback = outcome.traceback or task.traceback
-        # The reason only matters if the result is missing, in which case `result` raises an error.
-        self._finish(key, task, "succeeded", outcome.error, "dropped")
-
-    def _record_failure(
-        self, key: str, task: TaskRecord, function: FunctionSpec, outcome: AttemptOutcome
-    ) -> None:
-        """Charge an attempt to the budget for its kind, and fail the task if that is used up."""
-        task.error = outcome.error
-        task.traceback = outcome.traceback or task.traceback
-        task.was_handed_back = False
-
-        if outcome.kind == "crashed":
-            reason = "crashed"
-            task.crashes += 1
-            # A task in a child process takes no other task down with it, so it needs no isolation.
-            task.is_isolated = task.crashes >= ISOLATE_AFTER and not function.uses_process
-            may_retry = task.crashes < function.max_crashes
-        elif outcome.kind == "interrupted":
-            reason = "interrupted"
-            task.interruptions += 1
-            may_retry = task.interruptions < function.max_interruptions
-        else:
-            reason = "failed"
-            task.failures += 1
-            is_retryable = outcome.kind == "failed"  # As opposed to rejected.
-            may_retry = is_retryable and task.failures < function.attempts
-
-        self._add_to_history(task, reason, outcome.error)
-        if may_retry:
-            self._wait_again(key, task, outcome)
-        else:
-            self._give_up(key, task, outcome, reason)
-
-    def _give_up(self, key: str, task: TaskRecord, outcome: AttemptOutcome, reason: str) -> None:
-        """Fail a task whose last attempt has ended with `outcome`."""
-        if reason == "crashed":
-            error = (
-                f"it crashed {task.crashes} times, which is its `max_crashes`; the last time, "
-                f"{outcome.error}"
-            )
-        elif reason == "interrupted":
-            error = (
-                f"it was interrupted {task.interruptions} times, which is its "
-                "`max_interruptions`; run it on workers that are restarted less often, split it "
-                f"up, or raise `shutdown.grace_period`; the last time, {outcome.error}"
-            )
-        else:
-            error = outcome.error
-            task.data = outcome.data  # This is the encoded error, which `TaskHandle.result` raises.
-            # Only a manual retry can run the task again, and it would be pointless if these steps
-            # just raised their stored rejections.
-            ending_steps = set(outcome.ending_steps)
-            task.steps = tuple([each for each in task.steps if each.name not in ending_steps])
-            if outcome.has_declared_error:
-                reason = DECLARED_ERROR
-
-        self._finish(key, task, "failed", error, reason)
-
-    def _wait_again(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
-        if outcome.retry_at is None:
-            self._requeue(task)
-        else:
-            task.state = "retrying"
-            task.due = outcome.retry_at
-        self._shorten_errors_if_full(key, task)
-        self.tasks.put(key, task)
-
-    def _shorten_errors_if_full(self, key: str, task: TaskRecord) -> None:
-        """An outage can make a whole backlog fail, whose errors must not outgrow the quota."""
-        if self.tasks.exceeds_share(key, task):
-            task.error = task.error[:BRIEF_ERROR_LENGTH]
-            task.traceback = ""
-            task.history = ()
-            task.progress_data = b""
-            task.data = b""
-
-    def _requeue(self, task: TaskRecord) -> None:
-        """Mark a task as queued, in its old place, unless that would open too many lanes."""
-        lanes = self.tasks.queues.get(task.name, {})
-        was_declined = bool(task.routing.declines.fingerprints)
-        if was_declined and task.lane not in lanes and len(lanes) >= LANES_MAX:
-            task.state = "retrying"
-            task.due = min(self._wall_time + LANE_WAIT, TIME_MAX - 1.0)
-        else:
-            task.state = "queued"
-
-    def _add_to_history(self, task: TaskRecord, outcome: str, error: str) -> None:
-        attempt = (task.attempts, task.worker, task.started or 0.0, self._wall_time, outcome, error)
-        task.history = (*task.history, attempt)[-HISTORY_MAX:]
-
-    def _update_attempt(self, update: UpdateAttempt) -> None:
-        key = task_key(update.name, update.id)
-        task = self.tasks.get(key)
-        if task is None or task.state != "running":
-            return
-        if (task.name, task.fence) != (update.name, update.fence):
-            return
-        task.progress = update.progress
-        task.progress_message = update.progress_message
-        task.progress_data = update.progress_data
-        task.is_overdue = update.is_overdue
-        if update.is_overdue:
-            task.error = "the attempt has exceeded its timeout, but can't be stopped"
-        self.tasks.put(key, task)
-
-    def _expire(self, key: str, task: TaskRecord) -> None:
-        self._finish(key, task, "cancelled", "it expired before it could start", "expired")
-
-    def _finish(
-        self, key: str, task: TaskRecord, state: TaskState, error: str, reason: str
-    ) -> None:
-        if task.state == "blocked":
-            task.after = self.dependencies.unblock(key)
-        task.state = state
-        task.error = error
-        task.reason = reason
-        task.is_overdue = False
-        task.routing = TaskRouting(task.routing.region, task.routing.failed_on)  # For a retry.
-        task.finished = self._wall_time
-        task.retained_since = self.uptime
-        if task.compensations or task.compensates is not None:
-            self._settle_compensations(key, task)
-        self.tasks.put(key, task)
-        self._work += len(task.after)
-        self._announce_end(key, _state_for_dependents(task))
-
-    def _announce_end(self, key: str, state: str | None) -> None:
-        """Tell those who wait for a task that it has finished, or is gone if `state` is None."""
-        self._finished.append(key)
-        self._work += len(self.dependencies.dependents.get(key, ()))
-        if state == "succeeded":
-            self.dependencies.succeeded(key)
-        else:
-            self.dependencies.failed(key, _dependency_problem(key, state))
-
-    # Time.
 
     def _advance(self, command: AdvanceTasks) -> None:
         self.tasks.state.limits = command.limits
         self.workers.set_suspected(command.suspected)
-        # Expiry comes first, so that a task that is both due and expired is never queued.
-        for key in keys_until(self.tasks.expiring, command.now, RELEASES_MAX):
-            self._expire(key, self.tasks[key])
-        for key in keys_until(self.tasks.delayed_tasks, command.now, RELEASES_MAX):
-            task = self.tasks[key]
-            self._requeue(task)
-            self.tasks.put(key, task)
-        for key in keys_until(self.tasks.under_review, self.uptime, RELEASES_MAX):
-            self._review(key, self.tasks[key])
+        self._lifecycle.release_due(command.now)
+        self._outcomes.review_declined()
         self.tasks.remove_outdated(self.uptime)
-        for name, schedule in list(self.schedules.items()):
-            if schedule.has_expired(command.now):
-                del self.schedules[name]
+        self.schedules.remove_expired(command.now)
+
+    # Time, and what the leader's timer waits for.
+
+    @property
+    def uptime(self) -> float:
+        """Seconds of Raft log time up to the last command. Unlike a clock, this never jumps."""
+        return self._entry.uptime
 
     @property
     def has_leftover_work(self) -> bool:
         """Whether the last command has left work for the next one."""
-        return bool(self.dependencies.state.decided or self._assignable()) or self.tasks.must_evict
+        return (
+            bool(self.dependencies.state.decided or self._assigner.assignable())
+            or self.tasks.must_evict
+        )
 
     @property
     def next_due(self) -> float:
@@ -1027,108 +282,6 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def next_allowed(self) -> float:
         """The uptime at which a rate limit or a wait in `_placement.py` next lets a task start."""
         return min(self.workers.state.stalled.values(), default=inf)
-
-    # Delayed events.
-
-    def _delay_event(self, request: DelayEvent) -> Verdict:
-        try:
-            event = decode_record(request.record)
-        except RemoteProtocolError:
-            return "conflict"  # Raising would claim that the rest of the batch had no effect.
-        key = event_key(event.topic, event.id)
-        if self.tasks.knows(key):
-            return "ignored"
-        record = TaskRecord(
-            name=event.topic,
-            payload=request.record,
-            enqueued=request.due,  # `due` differs from this once the event has been postponed.
-            due=request.due,
-            has_own_id=request.has_own_id,
-        )
-        return self._admit(key, record)
-
-    def _settle_events(self, command: SettleDelayedEvents) -> None:
-        for key, serial in command.published:
-            event = self._delayed_event(key)
-            # With another serial number, it is a later event that has reused the ID.
-            if event is None or event.serial != serial:
-                continue
-            if event.has_own_id:
-                # The application may rely on the ID for deduplication, so it stays taken.
-                event.state = "succeeded"
-                self.tasks.remember(key, event, self.uptime)
-            else:
-                self.tasks.remove(key)
-        for key, due in command.postponed:
-            event = self._delayed_event(key)
-            if event is not None:
-                event.due = due
-                self.tasks.put(key, event)
-
-    def _delayed_event(self, key: str) -> TaskRecord | None:
-        return self.tasks.get(key) if is_event_key(key) else None
-
-    # Cron schedules.
-
-    def _advance_schedule(self, command: AdvanceSchedule) -> Verdict:
-        """Move a schedule's cursor, and enqueue its run if there is one."""
-        name = command.name
-        stored = self.schedules.get(name)
-        # Of several commands that were based on the same cursor, only the first takes effect. This
-        # is what keeps a tick from being enqueued twice.
-        cursor = None if stored is None else stored.cursor
-        if command.expected_cursor != cursor:
-            return "ignored"
-        if stored is None:
-            if not self._has_room_for_schedule(name):
-                return "full"
-            stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
-
-        advanced = msgspec.structs.replace(
-            stored,
-            spec=command.spec,
-            cursor=command.cursor,
-            next_tick=command.next_tick,
-            missed=stored.missed + command.missed,
-        )
-        run = command.run
-        if run is None:
-            self.schedules[name] = advanced
-            return "done"
-
-        if command.spec.overlap == "skip" and self._is_unfinished(name, stored.last_run):
-            overlapped = stored.overlapped + 1
-            self.schedules[name] = msgspec.structs.replace(advanced, overlapped=overlapped)
-            return "overlapped"
-
-        run_id = self._unused_id(name, run)
-        request = EnqueueTask(run_id, name, run.arguments, has_own_id=False, span=run.span)
-        verdict = self._enqueue(request)
-        if verdict != "done":
-            # The cursor stays, so that the tick can be tried again.
-            return "full"
-        self.schedules[name] = msgspec.structs.replace(advanced, last_run=run_id)
-        return "done"
-
-    def _has_room_for_schedule(self, name: str) -> bool:
-        """Return whether both the cluster and the function's service may have another schedule."""
-        if len(self.schedules) >= limits.SCHEDULES_MAX:
-            return False
-        siblings = [each for each in self.schedules if service_of(each) == service_of(name)]
-        return len(siblings) < limits.SERVICE_SCHEDULES_MAX
-
-    def _is_unfinished(self, name: str, id: str) -> bool:
-        task = self.tasks.get(task_key(name, id))
-        return task is not None and task.name == name and task.state not in FINISHED
-
-    def _unused_id(self, name: str, run: ScheduledRun) -> str:
-        """Return an ID for a run, so that whoever has taken its usual one can't suppress a tick."""
-        id = run.id
-        while self.tasks.knows(task_key(name, id)) and not self._has_worked_enough:
-            self._work += 1
-            # The ID is shortened to leave room for `#` and a serial number of up to 19 digits.
-            id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._next_serial()}"
-        return id
 
     def check(self) -> None:
         self.tasks.check()
@@ -1152,32 +305,4 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         assert running == assigned
         blocked = {key for key, task in records.items() if task.state == "blocked"}
         assert sorted(blocked) == sorted(releasable)
-        # This changes nothing unless it fails.
-        assert not any(map(self._assign_next, self.workers.state.stalled))
-
-
-def _undo_start(task: TaskRecord) -> None:
-    """Erase the traces of an assignment whose function was never called."""
-    task.attempts -= 1
-    task.fence = 0
-    task.worker = ""
-    task.started = None
-
-
-_DECLARED_FATE = "has ended with a declared error"
-
-
-def _state_for_dependents(task: TaskRecord) -> str:
-    return DECLARED_ERROR if task.has_declared_error else task.state
-
-
-def _dependency_problem(key: str, state: str | None) -> str:
-    if state == DECLARED_ERROR:
-        fate = _DECLARED_FATE
-    elif state == "failed":
-        fate = "has failed"
-    elif state == "cancelled":
-        fate = "was cancelled"
-    else:
-        fate = "no longer exists"
-    return f"its dependency {id_of(key)!r} {fate}"
+        self._assigner.check()

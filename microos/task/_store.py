@@ -32,6 +32,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.task._commands import EnqueueTask, TaskBatch, TaskOperation, TaskVerdicts, Verdict
+from microos.task._entry import TasksChanged
 from microos.task._record import (
     WAITING,
     CompensatedTask,
@@ -43,7 +44,7 @@ from microos.task._record import (
     TaskStatus,
     task_key,
 )
-from microos.task._state_machine import TasksChanged, TaskStateMachine
+from microos.task._state_machine import TaskStateMachine
 
 POLL_WAIT = 10.0
 """Seconds after which a long poll returns even though nothing has happened."""

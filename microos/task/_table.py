@@ -73,6 +73,9 @@ REMOVALS_MAX = 4096
 BYTES_PER_WORK_UNIT = 256
 """How much of a stored task a command can read for one unit of its `WORK_MAX`."""
 
+BRIEF_ERROR_LENGTH = 80
+"""How much of an error a waiting task keeps if its function has used up its share of the quota."""
+
 DETAILS_DROPPED = "only its outcome was kept, to stay within `task.quota`"
 
 Index: TypeAlias = Any
@@ -247,6 +250,12 @@ class TaskTable:
         records[key] = data
         self._index(key, task, data)
 
+    def queue(self, key: str, task: TaskRecord, now: float) -> None:
+        """Queue a task behind those that are already waiting for a worker."""
+        task.due = now
+        task.state = "queued"
+        self.put(key, task)
+
     def remove(self, key: str) -> None:
         """Forget a task entirely, so that its ID is free."""
         if (data := self.state.records.pop(key, None)) is not None:
@@ -283,6 +292,18 @@ class TaskTable:
         # An account chooses its tasks' names, and would otherwise get a new share with each one.
         used = max(self.backlogs[task.name], self._account_backlogs[task.account])
         return growth > max(0, share - used)
+
+    def shorten_errors_if_full(self, key: str, task: TaskRecord) -> None:
+        """Drop the details of a task's failures if its function has used up its share.
+
+        An outage can make a whole backlog fail, and the tracebacks would then outgrow the quota.
+        """
+        if self.exceeds_share(key, task):
+            task.error = task.error[:BRIEF_ERROR_LENGTH]
+            task.traceback = ""
+            task.history = ()
+            task.progress_data = b""
+            task.data = b""
 
     def may_run_steps(self, task: TaskRecord) -> bool:
         if task.is_saga or task.compensates is not None:

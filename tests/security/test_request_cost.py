@@ -48,8 +48,8 @@ from microos.sync._messages import AcquireLock, CancelAcquire, ForceRelease, Rel
 from microos.sync._state_machine import LockStateMachine
 from microos.task import _commands as task
 from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
+from microos.task._commands import AdvanceSchedule, ScheduledRun, ScheduleSpec
 from microos.task._record import TaskReference
-from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
 from microos.task._state_machine import TaskStateMachine
 from tests.support.scenarios.joining import form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -380,8 +380,9 @@ EXEMPT = {
 @pytest.fixture
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale the limits down along with the states, which would otherwise take minutes to build."""
-    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 8 * SMALL)
-    monkeypatch.setattr("microos.task._state_machine.RELEASES_MAX", SMALL)
+    monkeypatch.setattr("microos.task._entry.WORK_MAX", 8 * SMALL)
+    for module in ("_lifecycle", "_outcomes", "_requests"):
+        monkeypatch.setattr(f"microos.task.{module}.RELEASES_MAX", SMALL)
     monkeypatch.setattr(limits, "TASK_ID_SEARCH_MAX", SMALL * SMALL)
 
 
@@ -477,7 +478,7 @@ def test_schedules_are_limited_per_service_and_in_all(monkeypatch: pytest.Monkey
 @pytest.mark.sim
 @pytest.mark.slow
 def test_deferred_deletions_complete(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("microos.task._state_machine.WORK_MAX", 2)
+    monkeypatch.setattr("microos.task._entry.WORK_MAX", 2)
     job = microos.remote(NAME, returns=None)
 
     async def scenario(cluster: Cluster) -> None:

@@ -1189,13 +1189,13 @@ CANARIES = (
     Canary(
         name="runs-a-cancelled-task",
         breaks="Cancelling a task that is queued or delayed reports success, but has no effect.",
-        module="microos.task._state_machine",
-        text='        self._finish(key, task, "cancelled", "", "cancelled")\n',
+        module="microos.task._requests",
+        text='        self._lifecycle.finish(key, task, "cancelled", "", "cancelled")\n',
         replacement=(
             '        if task.state != "running":\n'
             '            task.state = "cancelled"\n'
             "            return\n"
-            '        self._finish(key, task, "cancelled", "", "cancelled")\n'
+            '        self._lifecycle.finish(key, task, "cancelled", "", "cancelled")\n'
         ),
         scenario="tasks",
         violates=("safety task.cancelled",),
@@ -1222,7 +1222,7 @@ CANARIES = (
     Canary(
         name="leaves-tasks-beside-idle-workers",
         breaks="A command assigns only one task of each function, however much capacity is free.",
-        module="microos.task._state_machine",
+        module="microos.task._assigner",
         text="heapreplace(order, (turns[name].last_fence, name))",
         replacement="heappop(order)",
         scenario="tasks",
@@ -1294,9 +1294,9 @@ CANARIES = (
     Canary(
         name="compensates-beside-a-cancelled-attempt",
         breaks="Compensations are released while the cancelled attempt is still running.",
-        module="microos.task._state_machine",
+        module="microos.task._sagas",
         text="attempt.compensations = due_compensations",
-        replacement="self._release_compensations(due_compensations)",
+        replacement="self.release_compensations(due_compensations)",
         scenario="sagas",
         violates=("safety saga.early",),
     ),
@@ -1312,8 +1312,8 @@ CANARIES = (
     Canary(
         name="forgets-the-compensations-of-a-cancelled-attempt",
         breaks="The end of a cancelled attempt releases nothing.",
-        module="microos.task._state_machine",
-        text="self._release_compensations(attempt.compensations)",
+        module="microos.task._outcomes",
+        text="self._sagas.release_compensations(attempt.compensations)",
         replacement="pass",
         scenario="sagas",
         violates=("liveness saga.unfinished",),
@@ -1330,8 +1330,8 @@ CANARIES = (
     Canary(
         name="compensates-a-task-that-has-succeeded",
         breaks="Success releases the compensations instead of deleting them.",
-        module="microos.task._state_machine",
-        text="self._discard_compensations(task)",
+        module="microos.task._sagas",
+        text="discarded = self._discard_compensations(task)",
         replacement="due_compensations += tuple(each.key for each in task.compensations[-1:])",
         scenario="sagas",
         violates=("safety saga.needless",),

@@ -56,7 +56,7 @@ def test_waiting_tasks_are_a_backlog_but_running_ones_are_not() -> None:
 def test_a_failed_task_is_reported_until_it_has_been_dealt_with(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("microos.task._state_machine.REVIEW_INTERVAL", 8.0)
+    monkeypatch.setattr("microos.task._outcomes.REVIEW_INTERVAL", 8.0)
     service, errors = Service("mailer"), [KeyError(), KeyError()]
 
     @service.task(attempts=1)

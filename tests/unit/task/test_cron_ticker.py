@@ -12,9 +12,10 @@ from unittest.mock import Mock
 import pytest
 
 from microos import Service, Settings
+from microos.task._commands import ScheduleSpec
 from microos.task._cron_ticker import _Ticker
 from microos.task._record import id_of
-from microos.task._schedules import ScheduleRecord, ScheduleSpec
+from microos.task._schedules import ScheduleRecord
 from microos.task._summary import ScheduleStatus
 from microos.task._table import TaskTable
 from tests.support.log_events import is_logged

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from microos.discovery._eligibility import Standing
-from microos.task import _state_machine
+from microos.task import _lifecycle
 from microos.task._commands import AdvanceTasks, FunctionSpec, PauseWorker
 from microos.task._record import TaskRecord, decode_task, encode_task
 from tests.unit.task.driver import NAME, Driver
@@ -207,7 +207,7 @@ def test_a_decline_does_not_use_up_the_rate() -> None:
 
 
 def test_a_task_that_needs_one_lane_too_many_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_state_machine, "LANES_MAX", 1)
+    monkeypatch.setattr(_lifecycle, "LANES_MAX", 1)
     driver = with_workers(spec())
     driver.enqueue("t")
     driver.enqueue("behind")

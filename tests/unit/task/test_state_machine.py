@@ -13,6 +13,7 @@ from microos.discovery._eligibility import Standing
 from microos.event._record import EventRecord
 from microos.task._commands import (
     AddCompensation,
+    AdvanceSchedule,
     AdvanceTasks,
     AttemptOutcome,
     ChangeTask,
@@ -24,6 +25,8 @@ from microos.task._commands import (
     RecordStep,
     RegisterWorker,
     RescheduleTask,
+    ScheduledRun,
+    ScheduleSpec,
     SettleDelayedEvents,
     TaskBatch,
     TaskLimits,
@@ -31,9 +34,8 @@ from microos.task._commands import (
     UpdateAttempt,
 )
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
+from microos.task._lifecycle import RELEASES_MAX
 from microos.task._record import TaskReference, event_key, id_of, task_key
-from microos.task._schedules import AdvanceSchedule, ScheduledRun, ScheduleSpec
-from microos.task._state_machine import RELEASES_MAX
 from tests.unit.task.driver import NAME, TTL, Driver
 
 SPEC = ScheduleSpec("* * * * *", "UTC", "allow", 10.0)
@@ -329,7 +331,7 @@ def test_nobody_can_suppress_a_tick_by_taking_its_id(driver: Driver, taken_by: s
 
     driver.execute(AdvanceSchedule(NAME, 1.0, spec, 2.0, 3.0, run=ScheduledRun("t", b"", b"")))
 
-    assert driver[driver.state_machine.schedules[NAME].last_run].state == "queued"
+    assert driver[driver.state_machine.schedules.records[NAME].last_run].state == "queued"
 
 
 def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:

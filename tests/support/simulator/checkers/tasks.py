@@ -29,9 +29,10 @@ from typing import Any, NamedTuple
 from microos._base.types import SessionId
 from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.task._current import running_attempt
+from microos.task._entry import TasksChanged
 from microos.task._placement import FAILURE_MARGIN
 from microos.task._record import FINISHED, Declines, TaskRecord, id_of, task_key
-from microos.task._state_machine import TasksChanged, TaskStateMachine
+from microos.task._state_machine import TaskStateMachine
 from microos.task._worker_table import TrackRecord
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.support.simulator.checkers.events import EventChecker
@@ -182,7 +183,7 @@ class TaskChecker:
         for id in [id for id in self._delayed if self._events.is_published(TOPIC, id)]:
             self._require_due(id, self._delayed.pop(id))
             self._sim.sometimes("task.event_published")
-        if (schedule := self._state_machine.schedules.get(SCHEDULE)) is None:
+        if (schedule := self._state_machine.schedules.records.get(SCHEDULE)) is None:
             return
         self._first_cursor = self._first_cursor or schedule.cursor
         if (run := self._get(schedule.last_run)) is not None:
@@ -282,7 +283,7 @@ class TaskChecker:
         self._check_events_and_ticks()
         tasks = ((id, self._get(id)) for id, due in self._due.items() if due <= now)
         unfinished = [id for id, task in tasks if task is None or task.state not in FINISHED]
-        schedule = self._state_machine.schedules.get(SCHEDULE)
+        schedule = self._state_machine.schedules.records.get(SCHEDULE)
         is_overdue = schedule is None or schedule.next_tick <= now
         events = [id for id, due in self._delayed.items() if due <= now]
         return unfinished + events + self._unstopped() + [SCHEDULE] * is_overdue

@@ -1,0 +1,181 @@
+"""Decides which queued task starts next, and assigns it to the worker that `_placement.py` chooses.
+
+Quick tasks may also be assigned *ahead*, to a worker that is still busy, so that it needn't wait
+for a commit between two of them (`_slots.py`).
+"""
+
+from collections import Counter
+from heapq import heapify, heappop, heapreplace
+from math import inf
+
+from microos.task._entry import CurrentEntry
+from microos.task._placement import Placement
+from microos.task._record import TaskRecord
+from microos.task._table import TaskTable, key_of, priority_of
+from microos.task._worker_table import AHEAD_WINDOW, AssignedAttempt, WorkerTable
+
+ASSIGNMENT_WORK = 8
+"""The work of trying to assign a task, on top of that for the workers and tasks it visits."""
+
+
+class Assigner:
+    def __init__(self, entry: CurrentEntry, tasks: TaskTable, workers: WorkerTable) -> None:
+        self._entry = entry
+        self._tasks = tasks
+        self._workers = workers
+        self._asked_ahead: Counter[tuple[int, str]] = Counter()
+        """The current command's outcomes with `asks_ahead`, by session and function."""
+
+    def ask_ahead(self, session: int, name: str) -> None:
+        self._asked_ahead[session, name] += 1
+
+    def assign_all(self) -> None:
+        """Assign tasks until none can start. Functions take turns, one task at a time."""
+        turns = self._workers.state.turns
+        self._workers.review_stalled(self._tasks.changed_queues, self._entry.uptime)
+        # Assignments get a budget of their own, or a stream of large commands could starve them.
+        self._entry.work = 0
+
+        # The function whose last assignment is the oldest is at the top of the heap.
+        order = [(turns[name].last_fence, name) for name in sorted(self.assignable())]
+        heapify(order)
+        passed: list[str] = []
+        while order and not self._entry.has_worked_enough:
+            _, name = order[0]
+            if self._assign_next(name):
+                heapreplace(order, (turns[name].last_fence, name))
+            else:
+                heappop(order)
+                passed.append(name)
+        self._assign_urgent_ahead()
+        self._assign_ahead()
+        self._tasks.changed_queues.clear()
+
+        for name in passed:
+            if name in self._tasks.queues:
+                self._workers.state.stalled[name] = self._stalled_until(name)
+            if order:
+                # It goes to the back, or it could use up the budget of every command.
+                turns[name].last_fence = self._entry.next_serial()
+
+    def _assign_urgent_ahead(self) -> None:
+        """Assign urgent tasks to the busy workers on which less urgent ones are waiting.
+
+        A worker starts the tasks that it holds as soon as it can, so they would overtake an urgent
+        task that stayed in the queue.
+        """
+        workers = self._workers.state.workers
+        for name in sorted(self._tasks.changed_queues):
+            # The worker that was given a task last is the least likely to be stuck.
+            sessions = self._workers.offers.get(name, ())
+            for session in sorted(sessions, key=lambda each: (-workers[each].last_fence, each)):
+                while not self._entry.has_worked_enough and self._is_next_urgent(name, session):
+                    if not self._assign_next_ahead(name, session):
+                        break
+
+    def _is_next_urgent(self, name: str, session: int) -> bool:
+        head = self._head_of_queue(name)
+        if head is None:
+            return False
+        return self._workers.holds_less_urgent(session, name, priority_of(head), self._entry.uptime)
+
+    def _head_of_queue(self, name: str) -> bytes | None:
+        lanes = self._tasks.queues.get(name)
+        return min(queue[0] for queue in lanes.values()) if lanes else None
+
+    def _assign_ahead(self) -> None:
+        """Give a busy worker two more tasks for each quick one that it has just finished.
+
+        This comes after the free workers have had their turn. A worker that is stuck finishes
+        nothing, so tasks don't pile up on it.
+        """
+        for (session, name), count in self._asked_ahead.items():
+            if self._entry.has_worked_enough or self._would_starve_others(session):
+                continue
+            for _ in range(2 * count):
+                if self._entry.has_worked_enough or not self._assign_next_ahead(name, session):
+                    break
+        self._asked_ahead.clear()
+
+    def _would_starve_others(self, session: int) -> bool:
+        """Return whether another function needs one of this worker's children to become free."""
+        functions = self._workers.state.workers[session].registration.functions
+        self._entry.work += len(functions)
+        return any(
+            each.uses_process
+            and each.name in self._tasks.queues
+            and not (each.may_be_assigned_ahead and (session, each.name) in self._asked_ahead)
+            and self._workers.is_below_concurrency(session, each)
+            and self._workers.allowed_at(each.name) <= self._entry.uptime
+            for each in functions
+        )
+
+    def _assign_next_ahead(self, name: str, session: int) -> bool:
+        head = self._head_of_queue(name)
+        if head is None or name not in self._workers.offers:
+            return False
+        key = key_of(head)
+        self._entry.work += (
+            ASSIGNMENT_WORK + self._tasks.work_to_read(key) + len(self._workers.offers[name])
+        )
+        task = self._tasks[key]
+        if not self._placement(name).place_ahead(task, session):
+            return False
+        self._assign(key, task, session, is_ahead=True)
+        return True
+
+    def assignable(self) -> set[str]:
+        """Return the functions that may have a task which can start."""
+        waiting = self._tasks.queues.keys() & self._workers.offers.keys()
+        return waiting.difference(self._workers.state.stalled)
+
+    def _stalled_until(self, name: str) -> float:
+        times = [self._workers.allowed_at(name), *self._placement(name).trial_times()]
+        return min((time for time in times if time > self._entry.uptime), default=inf)
+
+    def _assign_next(self, name: str) -> bool:
+        """Assign a function's next task, or return False if none of its tasks can start."""
+        offers = self._workers.offers[name].items()
+        self._entry.work += ASSIGNMENT_WORK + len(offers)
+        if self._workers.allowed_at(name) > self._entry.uptime:
+            return False
+        if not any(self._workers.has_capacity(*offer, is_isolated=False) for offer in offers):
+            return False  # This is the usual case with a backlog, so don't decode any task.
+
+        # Isolated tasks go first, and otherwise the lanes merge into one order.
+        lanes = self._tasks.queues.get(name, {})
+        heads = [(not is_isolated, queue[0]) for (is_isolated, _), queue in lanes.items()]
+        placement = self._placement(name)
+        for _, head in sorted(heads):
+            key = key_of(head)
+            self._entry.work += self._tasks.work_to_read(key) + len(offers)
+            task = self._tasks[key]
+            session = placement.place(task)
+            if session is not None:
+                self._assign(key, task, session)
+                return True
+        return False
+
+    def _placement(self, name: str) -> Placement:
+        return Placement(self._workers, name, self._entry.uptime)
+
+    def _assign(self, key: str, task: TaskRecord, session: int, *, is_ahead: bool = False) -> None:
+        task.state = "running"
+        task.fence = self._entry.next_serial()
+        task.attempts += 1
+        task.worker = self._workers.state.workers[session].registration.node_name
+        task.started = self._entry.wall_time
+        task.progress = None
+        task.progress_message = ""
+        task.progress_data = b""
+        self._tasks.put(key, task)
+        function = self._workers.offers[task.name][session]
+        attempt = AssignedAttempt(key, function, task.is_isolated, priority=task.priority)
+        if is_ahead:
+            attempt.may_wait_until = self._entry.uptime + AHEAD_WINDOW
+        self._workers.assign(session, task.fence, attempt, self._entry.uptime)
+        self._entry.notified[session] = None
+
+    def check(self) -> None:
+        # This changes nothing unless it fails.
+        assert not any(map(self._assign_next, self._workers.state.stalled))

@@ -1,0 +1,186 @@
+"""How the state machine applies requests to enqueue, cancel, retry, delete or reschedule a task."""
+
+from microos._base import limits
+from microos.task._commands import ACCEPTED, ChangeTask, EnqueueTask, RescheduleTask, Verdict
+from microos.task._dependencies import Dependencies
+from microos.task._entry import CurrentEntry
+from microos.task._lifecycle import RELEASES_MAX, Lifecycle
+from microos.task._record import (
+    FINISHED,
+    WAITING,
+    TaskRecord,
+    TaskReference,
+    TaskRouting,
+    event_key,
+    task_key,
+)
+from microos.task._sagas import forbids
+from microos.task._table import TaskTable
+from microos.task._worker_table import WorkerTable
+
+
+class TaskRequests:
+    def __init__(
+        self,
+        entry: CurrentEntry,
+        tasks: TaskTable,
+        workers: WorkerTable,
+        dependencies: Dependencies,
+        lifecycle: Lifecycle,
+    ) -> None:
+        self._entry = entry
+        self._tasks = tasks
+        self._workers = workers
+        self._dependencies = dependencies
+        self._lifecycle = lifecycle
+
+    def enqueue(self, request: EnqueueTask) -> Verdict:
+        """Store a task, unless its ID is taken or its dependencies are invalid."""
+        key = task_key(request.name, request.id)
+        existing = self._tasks.recall(key)
+        if existing is not None and not existing.frees_id:
+            if existing.name != request.name:
+                return "conflict"
+            is_part_of_saga = existing.is_saga or existing.compensates is not None
+            may_replace = request.replace and existing.state in WAITING and not is_part_of_saga
+            if not may_replace:
+                return "ignored"
+
+        dependency_keys = self._resolve(request.after, request.name)
+        if isinstance(dependency_keys, str):
+            return dependency_keys
+        if dependency_keys and key in self._dependencies.dependents:
+            self._entry.work += RELEASES_MAX  # Only then does it take a search to rule out a cycle.
+        if self._dependencies.may_form_cycle(key, dependency_keys, RELEASES_MAX):
+            return "cycle"
+
+        task = TaskRecord(
+            name=request.name,
+            payload=request.arguments,
+            span=request.span,
+            enqueued=self._entry.wall_time,
+            due=request.due,
+            has_own_id=request.has_own_id,
+            priority=request.priority,
+            expires=request.expires,
+            after=tuple(dependency_keys),
+            routing=TaskRouting(request.region),
+            account=request.account,
+        )
+        return self._lifecycle.admit(key, task)
+
+    def enqueue_once(self, request: EnqueueTask) -> Verdict:
+        """Enqueue an outbox's row at most once, by remembering its receipt.
+
+        The task's ID can't detect a repeated row, because cancelling a task frees its ID. A row
+        that was relayed twice would then bring the cancelled task back.
+        """
+        # A receipt is remembered like the ID of a delayed event, under a topic that can't exist.
+        key = event_key("", f"{request.name}\0{request.receipt}")
+        if self._tasks.knows(key):
+            return "ignored"
+        verdict = self.enqueue(request)
+        if verdict == "done" and request.has_expired:
+            # Free its ID now. A later row with that ID would otherwise be dropped as the duplicate
+            # of a task that is never going to run.
+            expired_key = task_key(request.name, request.id)
+            expired = self._tasks[expired_key]
+            if not expired.is_finished:
+                self._lifecycle.expire(expired_key, expired)
+        if verdict in ACCEPTED:
+            self._tasks.remember(key, TaskRecord(request.name), self._entry.uptime)
+        return verdict
+
+    def _resolve(self, after: tuple[TaskReference, ...], dependent: str) -> list[str] | Verdict:
+        """Return the dependencies' keys, or the verdict if one of them can't be found.
+
+        An ID without a function name is looked up in the dependent's own service. If it isn't
+        there, exactly one other service must have it.
+        """
+        self._entry.work += len(after)
+        keys = {each: task_key(each.name or dependent, each.id) for each in after}
+        missing = [each for each, key in keys.items() if not self._tasks.knows(key)]
+        if missing:
+            services = self._tasks.services()
+            lookups = len(missing) * len(services)
+            self._entry.work += len(self._tasks.functions()) + lookups
+            if any(reference.name for reference in missing):
+                return "unknown_dependency"
+            if lookups > limits.TASK_ID_SEARCH_MAX:
+                return "too_many_ids"
+            for reference in missing:
+                candidates = self._tasks.keys_with_id(reference.id, services)
+                if len(candidates) != 1:
+                    return "unknown_dependency"
+                keys[reference] = candidates[0]
+        return [keys[reference] for reference in after]
+
+    def change(self, request: ChangeTask) -> Verdict:
+        key = task_key(request.name, request.id)
+        task = self._tasks.recall(key)
+        # Only the name in the command has been authorized.
+        if task is None or task.name != request.name:
+            return "ignored"
+        if request.if_state not in (None, task.state):
+            return "ignored"
+        if forbids(task, request.action):
+            return "forbidden"
+        if request.action == "retry":
+            return self._retry(key, task)
+        # Deleting a task cancels it first, which stops its attempt, fails its dependents and
+        # releases its compensations.
+        if task.state not in FINISHED:
+            self._cancel(key, task)
+        if request.action == "delete":
+            self._tasks.remove(key)
+            return "done"
+        return "done" if task.state == "cancelled" else "ignored"
+
+    def _cancel(self, key: str, task: TaskRecord) -> None:
+        if task.state == "running":
+            attempt = self._workers.attempt(task.fence)
+            assert attempt is not None
+            # The attempt keeps its capacity until its worker reports that it has stopped.
+            attempt.is_cancelled = True
+            self._entry.notified[self._workers.sessions[task.fence]] = None
+            self._lifecycle.add_to_history(task, "cancelled", "")
+        self._lifecycle.finish(key, task, "cancelled", "", "cancelled")
+
+    def _retry(self, key: str, task: TaskRecord) -> Verdict:
+        if task.state not in ("failed", "cancelled"):
+            return "ignored"
+        if self._tasks.get(key) is None:
+            return "ignored"  # Only its outcome is remembered, so there are no arguments to run.
+        fresh = TaskRecord(
+            name=task.name,
+            payload=task.payload,
+            span=task.span,
+            enqueued=self._entry.wall_time,
+            has_own_id=task.has_own_id,
+            priority=task.priority,
+            after=task.after,
+            attempts=task.attempts,
+            history=task.history,
+            routing=task.routing,
+            account=task.account,
+            steps=task.steps,
+            compensates=task.compensates,
+            retried_origin=task.origin,
+        )
+        return self._lifecycle.admit(key, fresh)
+
+    def reschedule(self, request: RescheduleTask) -> Verdict:
+        key = task_key(request.name, request.id)
+        task = self._tasks.get(key)
+        if task is None or task.name != request.name or task.state not in WAITING:
+            return "ignored"
+        if forbids(task, "reschedule"):
+            return "forbidden"
+        task.due = request.due
+        if task.state == "blocked":
+            self._tasks.put(key, task)
+        elif task.due is None:
+            self._tasks.queue(key, task, self._entry.wall_time)
+        else:
+            self._lifecycle.schedule(key, task)
+        return "done"
