@@ -1,6 +1,6 @@
 """Decides which queued task starts next, and assigns it to the worker that `_placement.py` chooses.
 
-Quick tasks may also be assigned *ahead*, to a worker that is still busy, so that it needn't wait
+Quick tasks may also be assigned ahead, to a worker that is still busy, so that it needn't wait
 for a commit between two of them (`_slots.py`).
 """
 
