@@ -52,7 +52,7 @@ from microos.db._databases import Databases
 from microos.discovery._discovery import Discovery
 from microos.errors import NoQuorumError, RejectedError
 from microos.event._events import Events
-from microos.event._groups.subscriber import ConsumerGroups
+from microos.event._groups.node_groups import ConsumerGroups
 from microos.gossip.members import GossipMember
 from microos.kv._kv import Kv
 from microos.log._logs import Logs

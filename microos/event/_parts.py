@@ -19,9 +19,10 @@ from microos.errors import UnavailableError
 from microos.event._groups.attempts import EventForwarder
 from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LagMeter
+from microos.event._groups.node_groups import ConsumerGroups
 from microos.event._groups.remedies import EventFailures
 from microos.event._groups.state_machine import GroupStateMachine
-from microos.event._groups.subscriber import ConsumerGroups, GroupConsumer
+from microos.event._groups.subscriber import GroupConsumer
 from microos.event._log.publisher import EventPublisher
 from microos.event._log.remote import RemoteLog
 from microos.event._messages.transient import MessageBus, MessageSubscriber
@@ -93,7 +94,7 @@ class EventParts:
         self, declared: DurableSubscription, subscriber: MessageSubscriber | EventForwarder
     ) -> list[GroupConsumer]:
         """Return a subscription's consumer for each place where its events are stored."""
-        consumer = GroupConsumer(self.consumer_groups, declared, subscriber)
+        consumer = GroupConsumer(self.consumer_groups.context, declared, subscriber)
         if self.broker is not None and any(map(is_broker_topic, declared.patterns)):
             return [consumer, self.broker.consumer(consumer)]
         return [consumer]

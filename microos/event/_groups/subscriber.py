@@ -1,4 +1,4 @@
-"""The consumers on this node, each of which runs one durable handler in its consumer group.
+"""A consumer, which runs one durable handler in its consumer group.
 
     `state_machine.py`  assignments ──────┐
     `_store.py`         events            ├─▶ `delivery.py` ─▶ `attempts.py` ─▶ handler
@@ -17,17 +17,11 @@ limit, because the shutdown itself may have caused them.
 A consumer doesn't join its group unless it is authorized to read all of the group's topics. For
 wildcard subscriptions, authorization is checked per event instead, and unauthorized events are
 skipped.
-
-An active session doesn't guarantee that a node can still read events: a full or unresponsive disk
-prevents the node from applying the Raft log, but not from renewing leases. The node therefore
-periodically checks both the Raft log and the event store. If a check fails, the consumers leave
-their groups by sending leave commands directly to the Raft leader, bypassing the local disk.
 """
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -37,11 +31,9 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.clock import next_second
 from microos._base.codec import encode
 from microos._base.task_pool import TaskPool
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.metric import Counter
 from microos._base.types import NodeId
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.kernel import Kernel
@@ -68,8 +60,8 @@ from microos.event._groups.commands import (
 from microos.event._groups.delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._groups.failure_streak import FailureStreak
 from microos.event._groups.failures import Intervention
-from microos.event._groups.state_machine import GroupChanged, GroupPartition, GroupStateMachine
-from microos.event._log.chunk import EventChunk, EventFilter
+from microos.event._groups.state_machine import GroupPartition, GroupStateMachine
+from microos.event._log.chunk import EventFilter
 from microos.event._log.follower import next_page
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import (
@@ -89,7 +81,6 @@ from microos.event._topic import (
     may_read,
     require_read,
 )
-from microos.raft.composite import StateMachineRestored
 
 COMMIT_INTERVAL = 0.1
 """The minimum number of seconds between offset commits, unless a commit is urgent.
@@ -103,175 +94,19 @@ TIMEOUT = 5.0
 RETRY_DELAY = 1.0
 """Seconds to wait before retrying a failed step."""
 
-ACCESS_CHECK_INTERVAL = 5.0
-"""Seconds between checks that this node can read new events."""
 
-ACCESS_CHECK_TIMEOUT = 5.0
-"""Seconds allowed for reading the newest events before this node releases its partitions."""
+class ConsumerContext(NamedTuple):
+    """What the consumers on one node share."""
 
-
-class ConsumerGroups:
-    """Manages this node's consumers and its replica of the consumer group state.
-
-    Args:
-        name: The name of this node.
-        publish_dead_letter: Stores the record of a dead letter, and returns its position.
-    """
-
-    def __init__(
-        self,
-        kernel: Kernel,
-        state_machine: GroupStateMachine,
-        store: EventStore,
-        name: str,
-        publish_dead_letter: Callable[[EventRecord], Awaitable[int]],
-        eligibility: Eligibility,
-    ) -> None:
-        self.eligibility = eligibility
-        self.kernel = kernel
-        self.store = store
-        self.name = name
-        self.publish_dead_letter = publish_dead_letter
-        self.state_machine = state_machine
-
-        kernel.state_machines.register(self.state_machine, self._on_event)
-        kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
-        self.consumers: list[GroupConsumer] = []
-        self.consumer_numbers = itertools.count(1)
-        self._is_watching = False
-        self._expired_counter = Counter(
-            "microos_events_expired",
-            "Events deleted by the retention policy before a consumer group processed them.",
-            ["group"],
-            registry=kernel.telemetry.metrics,
-        )
-
-    def _on_event(self, event: object) -> None:
-        for consumer in self.consumers:
-            if isinstance(event, StateMachineRestored) or (
-                isinstance(event, GroupChanged) and event.group == consumer.declared.group
-            ):
-                consumer.notify()
-
-    async def wait_joined(self) -> None:
-        """Wait until every consumer on this node has joined its group or been rejected."""
-        for consumer in self._with_handlers():
-            await consumer.has_joined.wait()
-
-    def _with_handlers(self) -> list[GroupConsumer]:
-        return [each for each in self.consumers if not each.is_forwarding]
-
-    def waiting(self) -> list[str]:
-        """Return the names of the handlers that haven't joined their group yet."""
-        return [
-            consumer.declared.name
-            for consumer in self._with_handlers()
-            if not consumer.has_joined.is_set()
-        ]
-
-    async def _watch(self) -> None:
-        """Suspend this node's consumers whenever it is unable to read new events."""
-        clock = self.kernel.runtime.clock
-        observe = self.kernel.runtime.observe
-        while True:
-            await clock.sleep_until(next_second(clock.now() + ACCESS_CHECK_INTERVAL - 1))
-            if not any(consumer.core for consumer in self.consumers):
-                continue
-            if reason := await self._check_access():
-                log_event(observe, "warning", "event.consumers_stalled", reason=reason)
-                for consumer in self.consumers:
-                    consumer.stall()
-                while await self._check_access():
-                    pass  # A check that fails takes `ACCESS_CHECK_TIMEOUT`, so this doesn't spin.
-                log_event(observe, "info", "event.consumers_resumed")
-            for consumer in self.consumers:
-                consumer.resume()
-
-    async def _check_access(self) -> str:
-        """Check that this node can read the newest events.
-
-        Return an empty string on success. Otherwise, keep retrying for `ACCESS_CHECK_TIMEOUT`
-        seconds, or longer in a slow cluster, and then return the reason for the failure.
-        """
-        clock = self.kernel.runtime.clock
-        reason = ""
-        timeout = ACCESS_CHECK_TIMEOUT * self.kernel.members.patience.factor
-        with clock.timeout_at(clock.now() + timeout):
-            while True:
-                try:
-                    await self.kernel.log.barrier(timeout=timeout)
-                    await self.store.end()
-                    return ""
-                except MicroosError as error:
-                    reason = str(error)
-                await clock.sleep_until(clock.now() + RETRY_DELAY)
-        timed_out = (
-            f"this node failed to catch up with the event log within {timeout:g} s; "
-            "check the node's disk and network connectivity"
-        )
-        return self.kernel.readiness.reason() or reason or timed_out
-
-    async def expired(self, chunk: EventChunk) -> None:
-        """Report, for each group, the unhandled events in a chunk that retention has removed."""
-        for name, group in list(self.state_machine.groups.items()):
-            await trio.lowlevel.checkpoint()  # Counting can take up to 10 ms per group.
-            count = group.unhandled(chunk)
-            if count:
-                advice = (
-                    "add consumers or increase the retention period with `microos event retention`"
-                    if group.consumers
-                    else f"start a consumer, or run `microos event delete-group {name}`"
-                )
-                self.report_expired(name, count, advice)
-
-    def report_expired(self, group: str, count: int, advice: str) -> None:
-        """Count and log events that were removed before a group had handled them."""
-        self._expired_counter.labels(group).inc(count)
-        log_event(
-            self.kernel.runtime.observe,
-            "warning",
-            "event.events_expired",
-            group=group,
-            count=count,
-            advice=advice,
-        )
-
-    def add(self, consumer: GroupConsumer) -> None:
-        """Register a new consumer, which joins its group when the node starts.
-
-        Raises:
-            ValueError: If another handler in the same group has different topics.
-        """
-        declared = consumer.declared
-        for other in (each.declared for each in self.consumers):
-            if other.group == declared.group and set(other.patterns) != set(declared.patterns):
-                # Each event is delivered to only one handler in the group, so it would be lost if
-                # that handler weren't subscribed to the event's topic.
-                raise ValueError(
-                    f"{declared.name} and {other.name} are both in consumer group "
-                    f"{declared.group!r} but subscribe to different topics; use separate groups "
-                    "or declare a single handler for all of the topics"
-                )
-        self.start(consumer)
-
-    def start(self, consumer: GroupConsumer) -> None:
-        """Run a consumer until it or the node is stopped."""
-        if not self._is_watching:
-            self._is_watching = True
-            self.kernel.tasks.on_start(self._watch)
-            self.kernel.access.on_change(self._notify_all)
-            self.eligibility.on_change(self._notify_all)
-            self.kernel.shutdown.leases.stopping.on_reached(self._stop_all)
-        self.consumers.append(consumer)
-        self.kernel.tasks.on_serving(consumer.run)
-
-    def _notify_all(self) -> None:
-        for consumer in self.consumers:
-            consumer.notify()
-
-    def _stop_all(self) -> None:
-        for consumer in self.consumers:
-            consumer.stop()
+    kernel: Kernel
+    state_machine: GroupStateMachine
+    store: EventStore
+    eligibility: Eligibility
+    node_name: str
+    consumers: list[GroupConsumer]
+    consumer_numbers: Iterator[int]
+    publish_dead_letter: Callable[[EventRecord], Awaitable[int]]
+    report_expired: Callable[[str, int, str], None]
 
 
 class LostMembership(NamedTuple):
@@ -303,21 +138,21 @@ class GroupConsumer:
 
     def __init__(
         self,
-        groups: ConsumerGroups,
+        context: ConsumerContext,
         declared: DurableSubscription,
         subscriber: MessageSubscriber | EventForwarder,
     ) -> None:
         self.declared = declared
-        self._groups = groups
-        kernel = groups.kernel
+        self._context = context
+        kernel = context.kernel
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._store = groups.store
+        self._store = context.store
         self._leases = kernel.shutdown.leases
         self._subscriber = subscriber
         self.is_forwarding = not isinstance(subscriber, MessageSubscriber)
         self._stopping = ShutdownPhase()
-        self._number = next(groups.consumer_numbers)
+        self._number = next(context.consumer_numbers)
         """Tells this consumer apart from the node's others, which may share its session."""
         self._filter = EventFilter(declared.patterns)
         """Selects the events to read. Joining replaces it with the group's own filter."""
@@ -381,14 +216,14 @@ class GroupConsumer:
     @property
     def is_passed_over(self) -> bool:
         """Whether this consumer is in its group, but the partitions go to fitter ones."""
-        group = self._groups.state_machine.groups.get(self.declared.group)
+        group = self._context.state_machine.groups.get(self.declared.group)
         if group is None or self.session is None:
             return False
         return (self.session.id, self._number) not in group.preferred()
 
     def _fitness(self) -> ConsumerFitness:
         # A forwarder applies health and traffic splits to each event's recipient instead.
-        eligibility = self._groups.eligibility
+        eligibility = self._context.eligibility
         standing = Standing() if self.is_forwarding else eligibility.standing(self._service)
         return ConsumerFitness(standing, self._streak.is_failing)
 
@@ -450,7 +285,7 @@ class GroupConsumer:
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         self._leases.settle(self)
         if self.is_forwarding:
-            self._groups.consumers.remove(self)
+            self._context.consumers.remove(self)
 
     def _require_read(self) -> None:
         if not self.is_forwarding:
@@ -508,7 +343,7 @@ class GroupConsumer:
             # it for the next membership to release them.
             leave = LeaveGroup(self.declared.group, self._number)
             self._lost = LostMembership(session, leave, self._unsettled_attempts())
-        for each in self._groups.consumers:
+        for each in self._context.consumers:
             # Only one consumer at a time may retry an event that is suspected of crashing the
             # process, so another one may have been waiting for this one.
             each.notify()
@@ -520,7 +355,7 @@ class GroupConsumer:
             nursery.start_soon(self._read, core, dispatcher)
             nursery.start_soon(self._commit_offsets, core, session, dispatcher)
             if self._lost is not None and self._lost.session.id != session.id:
-                nursery.start_soon(self._lost.release, self._kernel, self._groups.state_machine)
+                nursery.start_soon(self._lost.release, self._kernel, self._context.state_machine)
             await self._work(core, session, dispatcher)
             nursery.cancel_scope.cancel()
 
@@ -536,7 +371,7 @@ class GroupConsumer:
         return [] if self._dispatcher is None else list(self._dispatcher.attempts.unsettled)
 
     def _may_isolate(self) -> bool:
-        return not any(each.core and each.core.is_isolating for each in self._groups.consumers)
+        return not any(each.core and each.core.is_isolating for each in self._context.consumers)
 
     async def _join(self, session: NodeSession) -> None:
         """Join the group, creating it if it doesn't exist."""
@@ -544,7 +379,7 @@ class GroupConsumer:
         join = self._join_command(end)
         self._reported_fitness = join.fitness
         joined = await self._submit(session, join)
-        group = self._groups.state_machine.groups.get(self.declared.group)
+        group = self._context.state_machine.groups.get(self.declared.group)
         consumer = session.id, self._number
         if group is None or group.consumer(consumer) is None:
             return  # The session has ended, or this node stalled and is leaving the group.
@@ -554,7 +389,7 @@ class GroupConsumer:
 
     async def reserve_group(self) -> None:
         """Create the group without joining it, or raise the error that would reject a join."""
-        group = self._groups.state_machine.groups.get(self.declared.group)
+        group = self._context.state_machine.groups.get(self.declared.group)
         wanted = self._service, self.declared.patterns
         if group is None or not group.is_forwarded or (group.service, group.patterns) != wanted:
             join = self._join_command(await self._store.end())
@@ -581,7 +416,7 @@ class GroupConsumer:
             group=declared.group,
             consumer=self._number,
             position=position,
-            node=self._groups.name,
+            node=self._context.node_name,
             patterns=declared.patterns,
             platform_after=platform_after,
             service=self._service,
@@ -663,7 +498,7 @@ class GroupConsumer:
 
     def _leave_if_evicted(self, session: NodeSession) -> None:
         """Leave if the group no longer lists us, because another service has reclaimed its name."""
-        group = self._groups.state_machine.groups.get(self.declared.group)
+        group = self._context.state_machine.groups.get(self.declared.group)
         is_evicted = group is None or group.consumer((session.id, self._number)) is None
         # If we are leaving already, another `notify` would only make `_work` spin.
         if is_evicted and not self._must_rejoin:
@@ -671,12 +506,12 @@ class GroupConsumer:
             self.notify()
 
     def _load_interventions(self) -> None:
-        failures = self._groups.state_machine.failures.get(self.declared.group)
+        failures = self._context.state_machine.failures.get(self.declared.group)
         self._interventions = {} if failures is None else failures.interventions
 
     async def _assign(self, core: ConsumerCore, session: NodeSession) -> None:
         """Reconcile the core's partitions with the replicated assignment."""
-        owned = self._groups.state_machine.owned(self.declared.group, (session.id, self._number))
+        owned = self._context.state_machine.owned(self.declared.group, (session.id, self._number))
         if self._must_leave:
             for number in core.partitions:
                 core.revoke(number)
@@ -769,7 +604,7 @@ class GroupConsumer:
 
             core.committed()  # If the commit has failed, this membership is ending anyway.
             self.notify()
-            for each in self._groups.consumers:
+            for each in self._context.consumers:
                 # Wake the other consumers, which may be waiting to retry a suspected poison event
                 # in isolation.
                 each._progressed.unpark_all()
@@ -832,7 +667,7 @@ class GroupConsumer:
 
     async def _publish_dead_letter(self, letter: DeadLetter, topic: str) -> None:
         """Publish the dead letter of an event on a topic, and include it in the next commit."""
-        position = await self._groups.publish_dead_letter(letter.record(self.declared.group))
+        position = await self._context.publish_dead_letter(letter.record(self.declared.group))
         self._dead_letters.append(NewDeadLetter(position, topic, original=letter.stored.position))
 
     def _report_rejected_letter(self, letter: DeadLetter, topic: str, error: RejectedError) -> None:

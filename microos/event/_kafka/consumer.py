@@ -118,7 +118,7 @@ class KafkaConsumer(GroupConsumer):
     """Runs a durable handler on the events in Kafka."""
 
     def __init__(self, twin: GroupConsumer, cluster: KafkaCluster) -> None:
-        super().__init__(twin._groups, twin.declared, twin._subscriber)
+        super().__init__(twin._context, twin.declared, twin._subscriber)
         self.cluster = cluster
         self._twin = twin
         self._patterns = [each for each in self.declared.patterns if is_broker_topic(each)]
@@ -139,7 +139,7 @@ class KafkaConsumer(GroupConsumer):
 
     def node_cores(self) -> list[PushedConsumerCore]:
         """Return the cores of all of this node's Kafka consumers, which share its memory."""
-        cores = (each.core for each in self._groups.consumers)
+        cores = (each.core for each in self._context.consumers)
         return [core for core in cores if isinstance(core, PushedConsumerCore)]
 
     async def _open_session(self) -> NodeSession:
@@ -168,7 +168,7 @@ class KafkaConsumer(GroupConsumer):
         self._require_read()
         self._errors = {}
         self._must_rejoin = self._twin.is_passed_over
-        group = self._groups.state_machine.groups.get(declared.group)
+        group = self._context.state_machine.groups.get(declared.group)
         if group is None or self._twin.session is None:
             raise UnavailableError("the consumer has left its group")
 
@@ -234,7 +234,7 @@ class KafkaConsumer(GroupConsumer):
                 self._is_up_to_date = True
                 if self._twin.is_passed_over:
                     self._must_rejoin = True
-                failures = self._groups.state_machine.failures.get(self.declared.group)
+                failures = self._context.state_machine.failures.get(self.declared.group)
                 if failures is not None:
                     self._interventions = failures.interventions
             dispatcher.dispatch(self._interventions if has_changed else None)
@@ -269,7 +269,7 @@ class KafkaConsumer(GroupConsumer):
 
     def queue_failure_updates(self, progress: PartitionProgress, base: int) -> None:
         """Queue the changes to the group's failing events that a partition's progress implies."""
-        failures = self._groups.state_machine.failures.get(self.declared.group)
+        failures = self._context.state_machine.failures.get(self.declared.group)
         failing = [*self._errors, *self._unreported]
         if failures is not None:
             failing += failures.in_broker
@@ -491,7 +491,7 @@ class _Membership:
 
     async def report_expired(self, partition: Partition, count: int) -> None:
         advice = f"add consumers or increase the retention of {partition[0]!r} in Kafka"
-        self._consumer._groups.report_expired(self._consumer.declared.group, count, advice)
+        self._consumer._context.report_expired(self._consumer.declared.group, count, advice)
 
     def _is_full(self) -> bool:
         """Return whether polling must wait. This also updates which partitions to pause."""

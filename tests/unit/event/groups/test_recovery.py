@@ -13,7 +13,7 @@ import trio
 import microos
 from microos import Event, Service, Settings
 from microos._base import limits
-from microos.event._groups.subscriber import ACCESS_CHECK_INTERVAL, ACCESS_CHECK_TIMEOUT
+from microos.event._groups.node_groups import ACCESS_CHECK_INTERVAL, ACCESS_CHECK_TIMEOUT
 from microos.event._record import PARTITIONS, key_hash
 from tests.support.log_events import logged_fields
 from tests.support.scenarios.clients import start_client

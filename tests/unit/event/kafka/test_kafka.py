@@ -40,7 +40,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
-from microos.event._groups.subscriber import ConsumerGroups
+from microos.event._groups.node_groups import ConsumerGroups
 from microos.event._kafka.backpressure import BACKLOG_MAX
 from microos.event._kafka.cluster import KafkaCluster, KafkaError, KafkaException
 from microos.event._kafka.consumer import _Poller

@@ -1,0 +1,209 @@
+"""Starts, wakes, stalls and stops all of the consumers on this node (`subscriber.py`).
+
+An active session doesn't guarantee that a node can still read events: a full or unresponsive disk
+prevents the node from applying the Raft log, but not from renewing leases. The node therefore
+periodically checks both the Raft log and the event store. If a check fails, the consumers leave
+their groups by sending leave commands directly to the Raft leader, bypassing the local disk.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from microos._base.clock import next_second
+from microos._base.telemetry.log_record import log_event
+from microos._base.telemetry.metric import Counter
+from microos._kernel.kernel import Kernel
+from microos.discovery._eligibility import Eligibility
+from microos.errors import (
+    MicroosError,
+)
+from microos.event._groups.state_machine import GroupChanged, GroupStateMachine
+from microos.event._groups.subscriber import RETRY_DELAY, ConsumerContext, GroupConsumer
+from microos.event._log.chunk import EventChunk
+from microos.event._record import (
+    EventRecord,
+)
+from microos.event._store import EventStore
+from microos.raft.composite import StateMachineRestored
+
+ACCESS_CHECK_INTERVAL = 5.0
+"""Seconds between checks that this node can read new events."""
+
+ACCESS_CHECK_TIMEOUT = 5.0
+"""Seconds allowed for reading the newest events before this node releases its partitions."""
+
+
+class ConsumerGroups:
+    """Manages this node's consumers and its replica of the consumer group state.
+
+    Args:
+        name: The name of this node.
+        publish_dead_letter: Stores the record of a dead letter, and returns its position.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        state_machine: GroupStateMachine,
+        store: EventStore,
+        name: str,
+        publish_dead_letter: Callable[[EventRecord], Awaitable[int]],
+        eligibility: Eligibility,
+    ) -> None:
+        self.eligibility = eligibility
+        self.kernel = kernel
+        self.store = store
+        self.state_machine = state_machine
+
+        kernel.state_machines.register(self.state_machine, self._on_event)
+        kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
+        self.consumers: list[GroupConsumer] = []
+        self.context = ConsumerContext(
+            kernel,
+            state_machine,
+            store,
+            eligibility,
+            node_name=name,
+            consumers=self.consumers,
+            consumer_numbers=itertools.count(1),
+            publish_dead_letter=publish_dead_letter,
+            report_expired=self.report_expired,
+        )
+        self._is_watching = False
+        self._expired_counter = Counter(
+            "microos_events_expired",
+            "Events deleted by the retention policy before a consumer group processed them.",
+            ["group"],
+            registry=kernel.telemetry.metrics,
+        )
+
+    def _on_event(self, event: object) -> None:
+        for consumer in self.consumers:
+            if isinstance(event, StateMachineRestored) or (
+                isinstance(event, GroupChanged) and event.group == consumer.declared.group
+            ):
+                consumer.notify()
+
+    async def wait_joined(self) -> None:
+        """Wait until every consumer on this node has joined its group or been rejected."""
+        for consumer in self._with_handlers():
+            await consumer.has_joined.wait()
+
+    def _with_handlers(self) -> list[GroupConsumer]:
+        return [each for each in self.consumers if not each.is_forwarding]
+
+    def waiting(self) -> list[str]:
+        """Return the names of the handlers that haven't joined their group yet."""
+        return [
+            consumer.declared.name
+            for consumer in self._with_handlers()
+            if not consumer.has_joined.is_set()
+        ]
+
+    async def _watch(self) -> None:
+        """Stall this node's consumers whenever it is unable to read new events."""
+        clock = self.kernel.runtime.clock
+        observe = self.kernel.runtime.observe
+        while True:
+            await clock.sleep_until(next_second(clock.now() + ACCESS_CHECK_INTERVAL - 1))
+            if not any(consumer.core for consumer in self.consumers):
+                continue
+            if reason := await self._check_access():
+                log_event(observe, "warning", "event.consumers_stalled", reason=reason)
+                for consumer in self.consumers:
+                    consumer.stall()
+                while await self._check_access():
+                    pass  # A check that fails takes `ACCESS_CHECK_TIMEOUT`, so this doesn't spin.
+                log_event(observe, "info", "event.consumers_resumed")
+            for consumer in self.consumers:
+                consumer.resume()
+
+    async def _check_access(self) -> str:
+        """Check that this node can read the newest events.
+
+        Return an empty string on success. Otherwise, keep retrying for `ACCESS_CHECK_TIMEOUT`
+        seconds, or longer in a slow cluster, and then return the reason for the failure.
+        """
+        clock = self.kernel.runtime.clock
+        reason = ""
+        timeout = ACCESS_CHECK_TIMEOUT * self.kernel.members.patience.factor
+        with clock.timeout_at(clock.now() + timeout):
+            while True:
+                try:
+                    await self.kernel.log.barrier(timeout=timeout)
+                    await self.store.end()
+                    return ""
+                except MicroosError as error:
+                    reason = str(error)
+                await clock.sleep_until(clock.now() + RETRY_DELAY)
+        timed_out = (
+            f"this node failed to catch up with the event log within {timeout:g} s; "
+            "check the node's disk and network connectivity"
+        )
+        return self.kernel.readiness.reason() or reason or timed_out
+
+    async def expired(self, chunk: EventChunk) -> None:
+        """Report, for each group, the unhandled events in a chunk that retention has removed."""
+        for name, group in list(self.state_machine.groups.items()):
+            await trio.lowlevel.checkpoint()  # Counting can take up to 10 ms per group.
+            count = group.unhandled(chunk)
+            if count:
+                advice = (
+                    "add consumers or increase the retention period with `microos event retention`"
+                    if group.consumers
+                    else f"start a consumer, or run `microos event delete-group {name}`"
+                )
+                self.report_expired(name, count, advice)
+
+    def report_expired(self, group: str, count: int, advice: str) -> None:
+        """Count and log events that were removed before a group had handled them."""
+        self._expired_counter.labels(group).inc(count)
+        log_event(
+            self.kernel.runtime.observe,
+            "warning",
+            "event.events_expired",
+            group=group,
+            count=count,
+            advice=advice,
+        )
+
+    def add(self, consumer: GroupConsumer) -> None:
+        """Register a new consumer, which joins its group when the node starts.
+
+        Raises:
+            ValueError: If another handler in the same group has different topics.
+        """
+        declared = consumer.declared
+        for other in (each.declared for each in self.consumers):
+            if other.group == declared.group and set(other.patterns) != set(declared.patterns):
+                # Each event is delivered to only one handler in the group, so it would be lost if
+                # that handler weren't subscribed to the event's topic.
+                raise ValueError(
+                    f"{declared.name} and {other.name} are both in consumer group "
+                    f"{declared.group!r} but subscribe to different topics; use separate groups "
+                    "or declare a single handler for all of the topics"
+                )
+        self.start(consumer)
+
+    def start(self, consumer: GroupConsumer) -> None:
+        """Run a consumer until it or the node is stopped."""
+        if not self._is_watching:
+            self._is_watching = True
+            self.kernel.tasks.on_start(self._watch)
+            self.kernel.access.on_change(self._notify_all)
+            self.eligibility.on_change(self._notify_all)
+            self.kernel.shutdown.leases.stopping.on_reached(self._stop_all)
+        self.consumers.append(consumer)
+        self.kernel.tasks.on_serving(consumer.run)
+
+    def _notify_all(self) -> None:
+        for consumer in self.consumers:
+            consumer.notify()
+
+    def _stop_all(self) -> None:
+        for consumer in self.consumers:
+            consumer.stop()
