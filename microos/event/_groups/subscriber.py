@@ -4,6 +4,24 @@
     `_store.py`         events            ├─▶ `delivery.py` ─▶ `attempts.py` ─▶ handler
     offset commits      ◀── every 0.1 s ──┘
 
+A consumer is always in one `ConsumerState`, and only starts handlers while it is `ACTIVE`:
+
+       ┌──────────────── end ───────────────────┐
+       ▼                                        │
+    OUTSIDE ── join ─▶ ACTIVE ─── leave ──▶ LEAVING
+     │   ▲  ◀── end ──   │                   │   ▲
+   stall │               │                 stall │
+     │ resume            └───── stall ────┐  │ resume
+     ▼   │                                ▼  ▼   │
+    STALLED ◀─────────── end ──────────── STALLING
+
+    leave           It was stopped, or the group no longer lists it.
+    end             It has left the group, was rejected, or has lost its session.
+    stall, resume   The node can't read new events, or can again (`node_groups.py`).
+
+A consumer that resumes still finishes leaving before it rejoins, because the local group state may
+list partitions that it has already released.
+
 Like lock ownership, group membership is tied to a session. If the session is lost, the partitions
 may already have been reassigned to another consumer, so the node cancels the running handlers and
 rejoins the group. A new leader restarts the TTL of every session, so after an outage the lost
@@ -23,9 +41,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from math import inf
-from typing import NamedTuple, NoReturn
+from typing import Literal, NamedTuple, NoReturn
 
 import msgspec
 import trio
@@ -95,6 +114,37 @@ RETRY_DELAY = 1.0
 """Seconds to wait before retrying a failed step."""
 
 
+class ConsumerState(Enum):
+    """Where a consumer stands in its group. The module's docstring draws the transitions."""
+
+    OUTSIDE = auto()
+    """Not in the group. It joins as soon as it has a session, unless it was stopped."""
+    ACTIVE = auto()
+    """Joining the group, or consuming."""
+    LEAVING = auto()
+    """Releasing each partition once its handlers have exited."""
+    STALLING = auto()
+    """Like `LEAVING`, but its commands go straight to the leader, bypassing the local disk."""
+    STALLED = auto()
+    """Staying out of the group until the node can read new events."""
+
+
+Trigger = Literal["join", "leave", "end", "stall", "resume"]
+
+TRANSITIONS: dict[ConsumerState, dict[Trigger, ConsumerState]] = {
+    ConsumerState.OUTSIDE: {"join": ConsumerState.ACTIVE, "stall": ConsumerState.STALLED},
+    ConsumerState.ACTIVE: {
+        "leave": ConsumerState.LEAVING,
+        "stall": ConsumerState.STALLING,
+        "end": ConsumerState.OUTSIDE,
+    },
+    ConsumerState.LEAVING: {"stall": ConsumerState.STALLING, "end": ConsumerState.OUTSIDE},
+    ConsumerState.STALLING: {"resume": ConsumerState.LEAVING, "end": ConsumerState.STALLED},
+    ConsumerState.STALLED: {"resume": ConsumerState.OUTSIDE},
+}
+"""A state ignores the triggers that it doesn't list."""
+
+
 class ConsumerContext(NamedTuple):
     """What the consumers on one node share."""
 
@@ -151,7 +201,9 @@ class GroupConsumer:
         self._leases = kernel.shutdown.leases
         self._subscriber = subscriber
         self.is_forwarding = not isinstance(subscriber, MessageSubscriber)
+        self.state = ConsumerState.OUTSIDE
         self._stopping = ShutdownPhase()
+        """Keeps `run` from joining again."""
         self._number = next(context.consumer_numbers)
         """Tells this consumer apart from the node's others, which may share its session."""
         self._filter = EventFilter(declared.patterns)
@@ -159,9 +211,10 @@ class GroupConsumer:
 
         # How the tasks that dispatch, commit and read wake each other.
         self._changed = trio.Event()
-        """Wakes the dispatch task."""
-        self._is_up_to_date = False
-        """Whether the dispatch task has seen the latest assignment and operators' requests."""
+        """Tells the dispatch task to reload the assignment and the operators' requests."""
+        self._changed.set()
+        self._sleep_scope = trio.CancelScope()
+        """Cancels the dispatch task's sleep if a redelivery may be due sooner."""
         self._progressed = trio.lowlevel.ParkingLot()
         """The commit task parks here until there is progress to commit."""
         self._urgent_commit = trio.lowlevel.ParkingLot()
@@ -184,14 +237,6 @@ class GroupConsumer:
         """The dispatcher of the current or latest membership."""
         self._lost: LostMembership | None = None
         """An earlier membership whose session was lost, and which may still own partitions."""
-        self._can_read = True
-        """Whether this node could read new events at the last check."""
-        self._must_rejoin = False
-        """Whether this consumer must leave its group, having been denied or unable to read.
-
-        The consumer leaves even if the node recovers in the meantime, because the local group state
-        may still list partitions that the consumer has already released.
-        """
         self.has_joined = trio.Event()
         """Set once the consumer has joined its group, or has been rejected and logged the error."""
 
@@ -208,9 +253,11 @@ class GroupConsumer:
         self._dead_letters: list[NewDeadLetter] = []
         """The dead letters to report with the next commit, which acknowledges their events."""
 
+    def _transition(self, trigger: Trigger) -> None:
+        self.state = TRANSITIONS[self.state].get(trigger, self.state)
+
     def notify(self) -> None:
         """Wake the consumer to recheck its assignment and its pending events."""
-        self._is_up_to_date = False
         self._changed.set()
 
     @property
@@ -253,13 +300,12 @@ class GroupConsumer:
 
     def stall(self) -> None:
         """Leave the group once the running handlers finish, and don't rejoin until `resume`."""
-        self._can_read = False
-        self._must_rejoin = True
+        self._transition("stall")
         self.notify()
 
     def resume(self) -> None:
         """Record that this node can read the newest events."""
-        self._can_read = True
+        self._transition("resume")
         if self._read_source != self._kernel.log.followed:
             # The read may be blocked on a member that no longer receives events.
             self._read_scope.cancel()
@@ -297,23 +343,23 @@ class GroupConsumer:
     def stop(self) -> None:
         """Stop starting handlers, and release each partition as soon as it is idle."""
         self._stopping.reach()
+        self._transition("leave")
         if self._dispatcher is not None:
             self._dispatcher.attempts.withdraw_queued()
         self.notify()
 
     async def _consume(self, session: NodeSession) -> None:
-        """Join the group and consume until the session is lost or the node stops.
+        """Join the group and consume until this consumer has left or its session is lost.
 
         Raises:
             MicroosError: If the group rejects this consumer.
         """
         declared = self.declared
         self._require_read()
-        if not self._can_read:
+        if self.state is ConsumerState.STALLED:
             raise UnavailableError("this node cannot read new events")
 
-        # Each membership starts afresh.
-        self._must_rejoin = False
+        self._transition("join")
         self._dispatcher = None
         core = ConsumerCore(
             attempts=declared.attempts,
@@ -336,6 +382,7 @@ class GroupConsumer:
                 unregister()
 
     def _end_membership(self, session: NodeSession) -> None:
+        self._transition("end")
         self.core = None
         self.session = None
         if session.lost:
@@ -449,18 +496,26 @@ class GroupConsumer:
     async def _work(self, core: ConsumerCore, session: NodeSession, dispatcher: Dispatcher) -> None:
         """Dispatch events until the consumer must leave and has released all its partitions."""
         while not (self._must_leave and not core.partitions):
-            self._changed = trio.Event()
-            has_changed = not self._is_up_to_date
+            has_changed = self._start_round()
             if has_changed:
-                # Set this first, so that a `notify` during these steps causes another round.
-                self._is_up_to_date = True
                 self._leave_if_evicted(session)
                 self._load_interventions()
                 await self._assign(core, session)
             self._review_streak()
             dispatcher.dispatch(self._interventions if has_changed else None)
-            with self._clock.timeout_at(min(core.deadline, self._streak.trial_at)):
-                await self._changed.wait()
+            await self._wait_for_next_round(min(core.deadline, self._streak.trial_at))
+
+    def _start_round(self) -> bool:
+        """Start a round of the dispatch task, and return whether `notify` has asked for it."""
+        has_changed = self._changed.is_set()
+        # Replace these first, so that a wakeup during this round causes another one.
+        self._changed = trio.Event()
+        self._sleep_scope = trio.CancelScope()
+        return has_changed
+
+    async def _wait_for_next_round(self, deadline: float) -> None:
+        with self._sleep_scope, self._clock.timeout_at(deadline):
+            await self._changed.wait()
 
     def _wake_tasks(self, core: ConsumerCore) -> None:
         """Wake the tasks that read and commit, because the core has changed."""
@@ -473,12 +528,15 @@ class GroupConsumer:
 
     @property
     def _must_leave(self) -> bool:
-        """Whether the node is stopping, is stalled or has lost access to the group's topics."""
+        """Whether this consumer is no longer `ACTIVE`, or may not read the group's topics.
+
+        A denial isn't a state, because the consumer stays if access returns before it has left.
+        """
         try:
             self._require_read()
         except UnauthorizedError:
             return True
-        return self._stopping.is_reached or self._must_rejoin
+        return self.state is not ConsumerState.ACTIVE
 
     async def _submit(self, session: NodeSession, command: Command) -> GroupCommandApplied:
         """Commit a command, retrying until it is either applied or rejected."""
@@ -489,7 +547,7 @@ class GroupConsumer:
                     encode(command),
                     timeout=TIMEOUT,
                     session=session,
-                    at_leader=not self._can_read,
+                    at_leader=self.state is ConsumerState.STALLING,
                 )
                 break
             except MicroosError:
@@ -501,8 +559,8 @@ class GroupConsumer:
         group = self._context.state_machine.groups.get(self.declared.group)
         is_evicted = group is None or group.consumer((session.id, self._number)) is None
         # If we are leaving already, another `notify` would only make `_work` spin.
-        if is_evicted and not self._must_rejoin:
-            self._must_rejoin = True  # The attempt to rejoin reports the reason.
+        if is_evicted and self.state is ConsumerState.ACTIVE:
+            self._transition("leave")  # The attempt to rejoin reports the reason.
             self.notify()
 
     def _load_interventions(self) -> None:
@@ -730,7 +788,7 @@ class Dispatcher:
     def dispatch(self, interventions: dict[int, Intervention] | None = None) -> None:
         """Start everything that the core is ready to deliver."""
         consumer = self._consumer
-        if consumer._stopping.is_reached or consumer._must_rejoin:
+        if consumer.state is not ConsumerState.ACTIVE:
             self._core.leave()
         # Recheck the session, because a process that resumes after a long pause can reach this
         # point before the cancellation is delivered.
@@ -763,7 +821,7 @@ class Dispatcher:
                 # Until this node has its token, the event would seem unreadable, and so be
                 # acknowledged without being handled. Put it back for later.
                 self._core.not_started(item.stored, self._clock.now())
-                self._consumer._changed.set()  # The redelivery deadline has changed.
+                self._consumer._sleep_scope.cancel()  # The redelivery deadline has changed.
             else:
                 record = decode_record(item.stored.record)
                 if self._is_for_handler(record):
@@ -825,7 +883,7 @@ class Dispatcher:
         else:
             self._core.failed(stored, reason, now, unix_time=self._clock.wall())
         self._consumer._record_failure(stored, reason)
-        self._consumer._changed.set()  # The redelivery deadline may have changed.
+        self._consumer._sleep_scope.cancel()  # The redelivery deadline may have changed.
         self.dispatch()
 
     def not_started(self, stored: StoredEvent) -> None:
@@ -835,7 +893,7 @@ class Dispatcher:
             self._unsent_count += 1
             self._consumer._count_failure(self._unsent_count)
         self._core.not_started(stored, self._clock.now())
-        self._consumer._changed.set()
+        self._consumer._sleep_scope.cancel()
         self.dispatch()
 
     def _is_undecodable(self, error: MicroosError) -> bool:

@@ -167,11 +167,13 @@ class KafkaConsumer(GroupConsumer):
         declared = self.declared
         self._require_read()
         self._errors = {}
-        self._must_rejoin = self._twin.is_passed_over
         group = self._context.state_machine.groups.get(declared.group)
         if group is None or self._twin.session is None:
             raise UnavailableError("the consumer has left its group")
 
+        self._transition("join")
+        if self._twin.is_passed_over:
+            self._transition("leave")
         core = PushedConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
@@ -189,6 +191,7 @@ class KafkaConsumer(GroupConsumer):
             poller = await self._poll_and_dispatch(core, session, has_stopped, since=group.since)
         finally:
             session.end("revoked")  # After an error or a cancellation, the lease is still running.
+            self._transition("end")
             self.core = None
             unregister()
             has_stopped.set()  # Only now may the polling thread give up the partitions.
@@ -228,18 +231,15 @@ class KafkaConsumer(GroupConsumer):
     ) -> None:
         """Start the redeliveries that are due, and notice when the session expires."""
         while not session.lost:
-            self._changed = trio.Event()
-            has_changed = not self._is_up_to_date
+            has_changed = self._start_round()
             if has_changed:
-                self._is_up_to_date = True
                 if self._twin.is_passed_over:
-                    self._must_rejoin = True
+                    self._transition("leave")
                 failures = self._context.state_machine.failures.get(self.declared.group)
                 if failures is not None:
                     self._interventions = failures.interventions
             dispatcher.dispatch(self._interventions if has_changed else None)
-            with self._clock.timeout_at(min(core.deadline, session.deadline)):
-                await self._changed.wait()
+            await self._wait_for_next_round(min(core.deadline, session.deadline))
 
     async def _discover(self, membership: _Membership) -> None:
         """Keep the subscription up to date. Kafka's own patterns can't exclude dead letters."""
