@@ -1,7 +1,8 @@
 """Talks to the application server, such as gunicorn or uvicorn, of which this process is a worker.
 
 No server has an interface for applications, so we inspect the stack and the object that handles
-SIGTERM, and send the signals that the servers document for operators.
+SIGTERM, and send the signals that the servers document for operators. gunicorn has hooks, but only
+its configuration file can set them, unless we first find its `Worker` on the stack.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from types import FrameType
 from typing import Any
 
 from microos._base import platform
+from microos._base.internals import REMEDY, read_internal, run_exit_hooks, warn_of_change
 
 SERVERS = ("daphne", "granian", "gunicorn", "hypercorn", "uvicorn", "waitress")
 """The web servers that are written in Python."""
@@ -33,6 +35,18 @@ OTHER_SERVER_LOOPS = (
     ("werkzeug.serving", "serve_forever"),
 )
 """The modules and functions that serve a web application without managing its process."""
+
+GUNICORN_SPAWN = ("gunicorn.arbiter", "spawn_worker")
+"""The function that forks a worker, and therefore stays on that worker's stack."""
+
+GUNICORN_BOOT = ("gunicorn.workers.base", "init_process")
+"""The method that runs a worker. Custom workers extend it, so its name is unlikely to change."""
+
+RECEIVER_ATTRIBUTES = {
+    ("gunicorn", "Worker"): ("ppid", "sockets", "nr", "max_requests"),
+    ("uvicorn", "Server"): ("config", "should_exit", "server_state"),
+}
+"""The undocumented attributes that we expect of the object that handles SIGTERM."""
 
 SERVER_SIGNALS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP),
@@ -97,7 +111,7 @@ def is_serving_web() -> bool:
     if os.getpid() in _servers or is_uvicorn() or _detect_server() is not None:
         return True
     return any(
-        (frame.f_globals.get("__name__"), frame.f_code.co_name) in OTHER_SERVER_LOOPS
+        _function_of(frame) in OTHER_SERVER_LOOPS
         for thread in threading.enumerate()
         for frame in _stack_of(thread)
     )
@@ -106,12 +120,13 @@ def is_serving_web() -> bool:
 def _detect_server() -> AppServer | None:
     # An imported server is no evidence, because management commands import daphne too.
     name = ""
-    for frame in _stack_of(threading.main_thread()):
+    stack = _stack_of(threading.main_thread())
+    for frame in stack:
         module = str(frame.f_globals.get("__name__"))
         if module == "multiprocessing.process":
             return _server_of_child(name)  # Any further frames are the parent's.
-        if module == "gunicorn.arbiter" and frame.f_code.co_name == "spawn_worker":
-            return _server_of_gunicorn_worker(frame.f_locals["worker"])
+        if _function_of(frame) in (GUNICORN_SPAWN, GUNICORN_BOOT):
+            return _server_of_gunicorn_worker(_worker_on(stack))
         if module.partition(".")[0] in SERVERS:
             name = module.partition(".")[0]
     if name:
@@ -130,6 +145,33 @@ def _stack_of(thread: threading.Thread) -> list[FrameType]:
         # If that thread is running meanwhile, Python 3.11 can return junk for `f_back`.
         with suppress(AttributeError):
             return [] if innermost is None else [frame for frame, _ in walk_stack(innermost)]
+
+
+def _own_stack() -> list[FrameType]:
+    return [frame for frame, _ in walk_stack(sys._getframe())]
+
+
+def _function_of(frame: FrameType) -> tuple[str, str]:
+    """Return the module and the name of a frame's function."""
+    return str(frame.f_globals.get("__name__")), frame.f_code.co_name
+
+
+def _worker_on(stack: list[FrameType]) -> Any:
+    """Return the `Worker` that gunicorn has forked on this stack, or None if it has forked none.
+
+    Raises:
+        RuntimeError: If gunicorn has moved that object. A worker would otherwise take itself for
+            the main process, and wait forever for a fork before it opens its node.
+    """
+    for frame in stack:
+        if _function_of(frame) == GUNICORN_SPAWN and "worker" in frame.f_locals:
+            return frame.f_locals["worker"]
+    if any(_function_of(frame) in (GUNICORN_SPAWN, GUNICORN_BOOT) for frame in stack):
+        raise RuntimeError(
+            "in this version of gunicorn, `Arbiter.spawn_worker` or its variable `worker` is "
+            f"missing, so microos cannot start and stop with the worker; {REMEDY}"
+        )
+    return None
 
 
 def _server_of_child(name: str) -> AppServer | None:
@@ -197,7 +239,9 @@ def _is_uvicorn_stopping(pid: int, registered: Collection[int]) -> bool:
         if not server.should_exit:
             return False
         if server.config.should_reload:  # The reloader sends SIGTERM, so only Ctrl-C is a stop.
-            return signal.SIGINT in server._captured_signals
+            effect = "Ctrl-C counts as a reload"
+            seen = read_internal(server, "_captured_signals", (), project="uvicorn", effect=effect)
+            return signal.SIGINT in seen
     return _is_not_replacing_workers(pid, registered)
 
 
@@ -311,7 +355,7 @@ def call_when_worker_has_loaded(function: Callable[[], object]) -> None:
 
     Other servers offer no such moment, so the caller must also act on the first request.
     """
-    worker = _local_of_arbiter("worker")
+    worker = _worker_on(_own_stack())
     if worker is not None:
         configured_hook = worker.cfg.post_worker_init
 
@@ -340,12 +384,14 @@ def _is_uwsgi_master() -> bool:
 
 def _is_gunicorn_master() -> bool:
     # A worker inherits the arbiter's stack, but there it ends in `spawn_worker`.
-    return _local_of_arbiter("self") is not None and _local_of_arbiter("worker") is None
+    stack = _own_stack()
+    is_in_arbiter = any(frame.f_globals.get("__name__") == "gunicorn.arbiter" for frame in stack)
+    return _worker_on(stack) is None and is_in_arbiter
 
 
 def _call_when_loaded(function: Callable[[], object]) -> None:
     # The new worker still has to drop its privileges, so this is too early to create files.
-    worker = _local_of_arbiter("worker")
+    worker = _worker_on(_own_stack())
     if worker is None or worker.booted:
         return  # This is some other fork, for example by the application.
     load = worker.load_wsgi
@@ -357,21 +403,13 @@ def _call_when_loaded(function: Callable[[], object]) -> None:
     worker.load_wsgi = load_and_call
 
 
-def _local_of_arbiter(name: str) -> Any:
-    """Return a local variable of gunicorn's main process, if that has called us or forked us."""
-    for frame, _ in walk_stack(sys._getframe()):
-        if frame.f_globals.get("__name__") == "gunicorn.arbiter" and name in frame.f_locals:
-            return frame.f_locals[name]
-    return None
-
-
 def call_when_worker_exits(function: Callable[[], object]) -> None:
     """If gunicorn is booting this worker, call a function after the `worker_exit` hook.
 
     Stopping a node takes threads, which Python 3.12.0 to 3.12.2 refuse to start once the
     interpreter is exiting. This hook runs before that.
     """
-    worker = _local_of_arbiter("worker")
+    worker = _worker_on(_own_stack())
     if worker is None:
         return
     configured_hook = worker.cfg.worker_exit
@@ -451,7 +489,7 @@ def limit_wait_for_threads(seconds: int) -> None:
 def _exit_at_once(status: int) -> None:
     """Run the exit hooks, which `os._exit` would skip, and exit without waiting for any thread."""
     try:
-        atexit._run_exitfuncs()
+        run_exit_hooks()
         sys.stdout.flush()
     finally:
         os._exit(status)
@@ -467,7 +505,14 @@ def _stop_this_process() -> bool:
 
 def _signal_receiver() -> Any:
     """Return gunicorn's `Worker`, uvicorn's `Server`, or whatever else handles SIGTERM."""
-    return getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    receiver = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+    # Our callers tell servers apart by their attributes, so they wouldn't notice a renamed one.
+    for base in type(receiver).__mro__:
+        project = base.__module__.partition(".")[0]
+        for name in RECEIVER_ATTRIBUTES.get((project, base.__name__), ()):
+            if not hasattr(receiver, name):
+                warn_of_change(project, f"`{name}` is missing", "a shutdown may not be graceful")
+    return receiver
 
 
 def _gunicorn_worker() -> Any:

@@ -7,7 +7,6 @@ already exited.
 
 from __future__ import annotations
 
-import atexit
 import os
 import sys
 from collections.abc import Awaitable, Callable
@@ -15,6 +14,8 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import NoReturn, TypeVar
 from weakref import WeakKeyDictionary
+
+from microos._base.internals import run_exit_hooks
 
 T = TypeVar("T")
 
@@ -47,7 +48,7 @@ def exit_child(error: BaseException | None) -> NoReturn:
                 sys.stderr.write(f"{error.code}\n")
         elif error is not None:
             sys.excepthook(type(error), error, error.__traceback__)
-        atexit._run_exitfuncs()
+        run_exit_hooks()
         sys.stdout.flush()
         sys.stderr.flush()
     finally:  # Not even a failure to write may let the child return to its caller.

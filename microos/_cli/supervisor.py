@@ -13,7 +13,6 @@ then count as a second signal. A supervised worker therefore aborts only when it
 
 from __future__ import annotations
 
-import atexit
 import faulthandler
 import gc
 import multiprocessing
@@ -27,12 +26,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
-from multiprocessing import resource_tracker, util
+from multiprocessing import resource_tracker, spawn, util
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import Any, Literal
 
 from microos._base.backoff import Backoff
+from microos._base.internals import REMEDY, run_exit_hooks
 from microos._base.telemetry.log_record import LogRecord
 from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
 from microos.log._output import log_node_event
@@ -45,6 +45,11 @@ EXIT_TIMEOUT = 5.0
 
 LINE_MAX = 65_536
 """Captured output is passed on without waiting for a newline once it has this many bytes."""
+
+UNSAFE_PATH = (
+    "in this version of Python, `multiprocessing` doesn't use `_args_from_interpreter_flags`, so "
+    f"workers could import files that were planted in the working directory; {REMEDY}"
+)
 
 
 def exit_soon() -> None:
@@ -96,6 +101,8 @@ def _run_worker(
     main: Callable[[WorkerLink], int], control: Connection, output: Connection | None
 ) -> None:
     """Set up a new worker process, and exit with the code that `main` returns."""
+    if not sys.flags.safe_path:  # The supervisor can't check a fork server's command in advance.
+        raise RuntimeError(UNSAFE_PATH)
     os.setsid()  # Leave the terminal's process group, so that Ctrl-C reaches only the supervisor.
     os.set_inheritable(control.fileno(), False)  # Subprocesses must not keep the pipe open.
     if output is not None:
@@ -123,7 +130,7 @@ def _prepare_to_exit() -> None:
     # Before Python 3.12.4, a fork server's children skip the `atexit` handlers, so we run them
     # ourselves. Like the interpreter, we first wait for the other threads to end.
     threading._shutdown()  # type: ignore[attr-defined]
-    atexit._run_exitfuncs()
+    run_exit_hooks()
 
 
 @dataclass(eq=False)
@@ -193,8 +200,11 @@ def _start_children_with_safe_path() -> None:
     Another user may have planted a `signal` module there. There is no public way to pass `-P`, and
     `PYTHONSAFEPATH` would also reach the scripts that the application runs, and break them.
     """
-    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
-    util._args_from_interpreter_flags = lambda: [*flags, "-P"]  # type: ignore[attr-defined]
+    with suppress(AttributeError):  # The check below explains this.
+        flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+        util._args_from_interpreter_flags = lambda: [*flags, "-P"]  # type: ignore[attr-defined]
+    if "-P" not in spawn.get_command_line():
+        raise RuntimeError(UNSAFE_PATH)
 
 
 def describe_exit(code: int) -> str:

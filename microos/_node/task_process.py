@@ -10,7 +10,6 @@ stops sharing most of its memory with the fork server, so that is put off until 
 
 from __future__ import annotations
 
-import atexit
 import os
 import pickle
 import signal
@@ -34,6 +33,7 @@ from microos._base.app_server import SERVER_SIGNALS
 from microos._base.clock import SystemClock, next_second
 from microos._base.exceptions import unwrap_group
 from microos._base.forks import close_in_children
+from microos._base.internals import run_exit_hooks
 from microos._base.security.access import Authorizer
 from microos._base.telemetry import sentry, span_recorder
 from microos._base.telemetry.durations import outcome_labels
@@ -198,7 +198,7 @@ def _hold_until_exit(descriptor: int) -> None:
 
 def exit_now(status: int) -> NoReturn:
     """Exit without waiting for the threads that tasks have left behind."""
-    atexit._run_exitfuncs()
+    run_exit_hooks()
     flush_output()
     os._exit(status)
 

@@ -14,6 +14,7 @@ from requests.adapters import BaseAdapter, HTTPAdapter
 from requests.cookies import extract_cookies_to_jar
 from urllib3.exceptions import NewConnectionError
 
+from microos._base.internals import read_internal
 from microos.router._http_address import InstanceAddress
 from microos.router._http_call import HttpCall, is_service
 
@@ -114,8 +115,12 @@ def _was_never_sent(error: Exception) -> bool:
 
 
 def _translate_cookies(response: Any, address: InstanceAddress) -> None:
+    if "Set-Cookie" not in response.headers:
+        return
     # Requests reads cookies from the response of `http.client`, and not from its own headers.
-    original = getattr(response.raw, "_original_response", None)
+    original = read_internal(
+        response.raw, "_original_response", None, project="urllib3", effect="cookies may be lost"
+    )
     if original is None or "Set-Cookie" not in original.msg:
         return
     cookies = original.msg.get_all("Set-Cookie")

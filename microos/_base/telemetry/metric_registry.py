@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
+from microos._base.internals import read_internal
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.log_record import safe_str
 
@@ -208,10 +209,16 @@ def prometheus_client_collectors(*, counts: bool) -> list[Any]:
     merged = getattr(multiprocess, "MultiProcessCollector", ())
     counting = (client.Counter, client.Histogram, client.Summary)
     # The public `collect` can neither skip a collector nor continue after one has failed.
-    collectors = list(getattr(client.REGISTRY, "_collector_to_names", [client.REGISTRY]))
+    collectors = read_internal(
+        client.REGISTRY,
+        "_collector_to_names",
+        [client.REGISTRY],
+        project="prometheus_client",
+        effect="its counters may be wrong with several processes",
+    )
     return [
         each
-        for each in collectors
+        for each in list(collectors)
         if isinstance(each, counting) == counts and not isinstance(each, merged)
     ]
 

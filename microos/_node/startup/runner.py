@@ -25,6 +25,7 @@ import trio
 from msgspec.structs import astuple
 
 from microos._base.app_server import AppServer
+from microos._base.internals import warn_of_change
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.workers.pacing import ReadPacer
@@ -233,6 +234,8 @@ class RunnerUser:
 
 def _served_modules(*, uses_django: bool) -> list[AppOrigin]:
     """Return the modules on the server's command line, which usually set up logging and Sentry."""
+    if not hasattr(__spec__, "_initializing"):  # Every `import` statement leaves it behind.
+        warn_of_change("Python", "`_initializing` is missing", "the runner may open a second node")
     origins = []
     for argument in sys.argv[1:]:
         name, colon, _ = argument.removeprefix("--module=").partition(":")

@@ -12,10 +12,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
+from contextvars import Context
 from inspect import getclosurevars, isfunction
 from types import coroutine
 from typing import Any, TypeVar
 
+from microos._base.internals import read_internal, warn_of_change
 from microos._kernel.execution.portal.activity import Activity, current_activity
 
 T = TypeVar("T")
@@ -64,8 +66,20 @@ class ExecutorJobs:
 
     def add_child_task_jobs(self, loop: asyncio.AbstractEventLoop) -> None:
         """Record executor jobs awaited via `gather`, `wait_for` or task groups. Cost: O(tasks)."""
+        effect = "a lease may be released while a thread still runs under it"
+        if not self._can_find_jobs(loop):
+            warn_of_change("Python", "a future's `_callbacks` don't lead to its thread", effect)
         for task in asyncio.all_tasks(loop):
-            self._add(getattr(task, "_fut_waiter", None))
+            self._add(read_internal(task, "_fut_waiter", None, project="Python", effect=effect))
+
+    def _can_find_jobs(self, loop: asyncio.AbstractEventLoop) -> bool:
+        """Try `_add` on a dummy job, because it would silently find none if asyncio changed."""
+        context = Context()
+        context.run(current_activity.set, self._activity)
+        job: Future[None] = Future()
+        waiter = context.run(asyncio.wrap_future, job, loop=loop)
+        self._add(waiter)
+        return self._jobs.pop(waiter, None) is job
 
     def after_abandoned(self, callback: Callable[[], object]) -> None:
         """Call `callback`, in an arbitrary thread, once all abandoned executor jobs have finished.
