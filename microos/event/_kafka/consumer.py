@@ -118,7 +118,7 @@ class KafkaConsumer(GroupConsumer):
     """Runs a durable handler on the events in Kafka."""
 
     def __init__(self, log_consumer: GroupConsumer, cluster: KafkaCluster) -> None:
-        super().__init__(log_consumer._groups, log_consumer.declared, log_consumer._subscriber)
+        super().__init__(log_consumer._context, log_consumer.declared, log_consumer._subscriber)
         self.cluster = cluster
         self._log_consumer = log_consumer
         self._patterns = [each for each in self.declared.patterns if is_broker_topic(each)]
@@ -139,7 +139,7 @@ class KafkaConsumer(GroupConsumer):
 
     def node_cores(self) -> list[PushedConsumerCore]:
         """Return the cores of all of this node's Kafka consumers, which share its memory."""
-        cores = (each.core for each in self._groups.consumers)
+        cores = (each.core for each in self._context.consumers)
         return [core for core in cores if isinstance(core, PushedConsumerCore)]
 
     async def _open_session(self) -> NodeSession:
@@ -167,11 +167,13 @@ class KafkaConsumer(GroupConsumer):
         declared = self.declared
         self._require_read()
         self._errors = {}
-        self._must_rejoin = self._log_consumer.is_passed_over
-        group = self._groups.state_machine.groups.get(declared.group)
+        group = self._context.state_machine.groups.get(declared.group)
         if group is None or self._log_consumer.session is None:
             raise UnavailableError("the consumer has left its group")
 
+        self._transition("join")
+        if self._log_consumer.is_passed_over:
+            self._transition("leave")
         core = PushedConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
@@ -189,6 +191,7 @@ class KafkaConsumer(GroupConsumer):
             poller = await self._poll_and_dispatch(core, session, has_stopped, since=group.since)
         finally:
             session.end("revoked")  # After an error or a cancellation, the lease is still running.
+            self._transition("end")
             self.core = None
             unregister()
             has_stopped.set()  # Only now may the polling thread give up the partitions.
@@ -228,18 +231,15 @@ class KafkaConsumer(GroupConsumer):
     ) -> None:
         """Start the redeliveries that are due, and notice when the session expires."""
         while not session.lost:
-            self._changed = trio.Event()
-            has_changed = not self._is_up_to_date
+            has_changed = self._start_round()
             if has_changed:
-                self._is_up_to_date = True
                 if self._log_consumer.is_passed_over:
-                    self._must_rejoin = True
-                failures = self._groups.state_machine.failures.get(self.declared.group)
+                    self._transition("leave")
+                failures = self._context.state_machine.failures.get(self.declared.group)
                 if failures is not None:
                     self._interventions = failures.interventions
             dispatcher.dispatch(self._interventions if has_changed else None)
-            with self._clock.timeout_at(min(core.deadline, session.deadline)):
-                await self._changed.wait()
+            await self._wait_for_next_round(min(core.deadline, session.deadline))
 
     async def _discover(self, membership: _Membership) -> None:
         """Keep the subscription up to date. Kafka's own patterns can't exclude dead letters."""
@@ -269,7 +269,7 @@ class KafkaConsumer(GroupConsumer):
 
     def queue_failure_updates(self, progress: PartitionProgress, base: int) -> None:
         """Queue the changes to the group's failing events that a partition's progress implies."""
-        failures = self._groups.state_machine.failures.get(self.declared.group)
+        failures = self._context.state_machine.failures.get(self.declared.group)
         failing = [*self._errors, *self._unreported]
         if failures is not None:
             failing += failures.in_broker
@@ -491,7 +491,7 @@ class _Membership:
 
     async def report_expired(self, partition: Partition, count: int) -> None:
         advice = f"add consumers or increase the retention of {partition[0]!r} in Kafka"
-        self._consumer._groups.report_expired(self._consumer.declared.group, count, advice)
+        self._consumer._context.report_expired(self._consumer.declared.group, count, advice)
 
     def _is_full(self) -> bool:
         """Return whether polling must wait. This also updates which partitions to pause."""
