@@ -117,5 +117,7 @@ class Member:
 
 
 if __name__ == "__main__":
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
     with suppress(KeyboardInterrupt):
         asyncio.run(Member(*map(gossip.NodeId, sys.argv[1:])).run())

@@ -13,6 +13,7 @@ import sqlite3
 import sys
 from contextlib import closing, suppress
 from random import Random
+from threading import Thread
 from time import monotonic
 
 from msgspec.msgpack import decode, encode
@@ -66,9 +67,9 @@ class Member:
         self.has_input = asyncio.Event()
 
     async def run(self) -> None:
+        Thread(target=self.read_lines, args=[asyncio.get_running_loop()], daemon=True).start()
         server = await asyncio.start_server(self.accept, "127.0.0.1", int(self.core.id))
         async with server, asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.propose_typed_lines())
             while True:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self.has_input.wait(), self.core.deadline - monotonic())
@@ -84,7 +85,7 @@ class Member:
             self.report(raft.BatchPersisted(effects.persist.token))
         for entry in effects.committed:
             if entry.kind == raft.EntryKind.COMMAND:
-                print(f"entry {entry.index}: {entry.data.decode(errors='replace')}", flush=True)
+                print(f"entry {entry.index}: {entry.data.decode()}", flush=True)
             self.report(raft.EntriesApplied(entry.index))
 
     def report(self, result: raft.BatchPersisted | raft.EntriesApplied) -> None:
@@ -105,17 +106,19 @@ class Member:
         self.core.receive(raft.decode_message(message), sender, monotonic())
         self.has_input.set()
 
-    async def propose_typed_lines(self) -> None:
-        lines = asyncio.StreamReader()
-        protocol = asyncio.StreamReaderProtocol(lines)
-        await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
-        async for line in lines:
-            outcome = self.core.propose([line.strip()], monotonic(), leader_only=True)
-            self.has_input.set()
-            if isinstance(outcome, raft.ProposalDropped):
-                print(f"dropped ({outcome.reason}); the leader is {outcome.leader}", flush=True)
+    def read_lines(self, loop: asyncio.AbstractEventLoop) -> None:
+        for line in sys.stdin:
+            loop.call_soon_threadsafe(self.propose, line.strip().encode())
+
+    def propose(self, line: bytes) -> None:
+        outcome = self.core.propose([line], monotonic(), leader_only=True)
+        self.has_input.set()
+        if isinstance(outcome, raft.ProposalDropped):
+            print(f"dropped ({outcome.reason}); the leader is {outcome.leader}", flush=True)
 
 
 if __name__ == "__main__":
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
     with suppress(KeyboardInterrupt):
         asyncio.run(Member(*map(raft.NodeId, sys.argv[1:])).run())

@@ -119,6 +119,7 @@ class Gossip:
 
         Raises:
             LimitError: If an ID is out of range, or the name or the labels are too long.
+            TypeError: If a label isn't a string.
         """
         _validate_local_member(me)
         state = GossipState(
@@ -639,6 +640,8 @@ def _validate_local_member(me: LocalMember) -> None:
             f"got {me.node_id!r} and {me.boot}",
             reason="size",
         )
+    if not all(isinstance(each, str) for each in (*me.labels, *me.labels.values())):
+        raise TypeError(f"the names and values of labels must be strings, got {me.labels}")
     name_size = len(me.name.encode())
     labels_size = len(encode(me.labels))
     if not 0 < name_size <= limits.NAME_LENGTH:

@@ -152,7 +152,8 @@ class Raft:
             applied: Index of the last entry that the state machines have applied.
             settings: The Raft settings. `heartbeat_interval` must be at most an eighth of
                 `election_timeout_max`.
-            random: Source of the randomized timeouts.
+            random: Must differ on every start, or a response to a read from before the restart
+                could pass for that to a new one.
             now: This member's monotonic clock, in seconds.
             grant_after: No votes are granted before this time, except in a leadership transfer.
                 After a restart, pass `now` plus half the election timeout, because the member may
@@ -310,10 +311,12 @@ class Raft:
             Whether the commands were appended, forwarded or dropped. They aren't committed yet.
 
         Raises:
-            LimitError: If a command exceeds 2 MiB. The followers would reject its entry, and
-                nothing after it could be committed.
+            TypeError: If there is no command, or one that isn't `bytes`.
+            LimitError: If a command exceeds 2 MiB.
         """
-        assert data
+        # The followers would reject such an entry, and nothing after it could be committed.
+        if set(map(type, data)) != {bytes}:
+            raise TypeError("expected a list of one or more commands, each encoded as bytes")
         if max(map(len, data)) > limits.COMMAND_MAX:
             raise LimitError(f"a command exceeds the limit of {limits.COMMAND_MAX} bytes; split it")
         self._now = max(self._now, now)

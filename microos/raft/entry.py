@@ -84,6 +84,11 @@ class ConfigurationChange(msgspec.Struct, frozen=True, array_like=True):
     add_learners: tuple[NodeId, ...] = ()
     remove: tuple[NodeId, ...] = ()
 
+    def __post_init__(self) -> None:
+        for node_ids in (self.add_voters, self.add_learners, self.remove):
+            if isinstance(node_ids, str):  # Each of its letters would become a member.
+                raise TypeError(f"expected a tuple of node IDs, such as ({node_ids!r},)")
+
 
 class HardState(msgspec.Struct, frozen=True, array_like=True):
     """The state that a member must persist across restarts."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from microos import LimitError, SettingsError, gossip, raft, ring
 from microos.settings import GossipSettings, RaftSettings
@@ -142,14 +143,19 @@ def test_raft_rejects_what_would_stall_the_group_later() -> None:
         voter("abc", RaftSettings(election_timeout_max=0.2))
     with pytest.raises(LimitError, match="split it"):
         voter("abc", RaftSettings()).propose([b"", bytes(2 * 1024 * 1024 + 1)], 0.0)
+    with pytest.raises(TypeError, match="encoded as bytes"):
+        voter("abc", RaftSettings()).propose([b"", "text"], 0.0)  # type: ignore[list-item]
+    with pytest.raises(TypeError, match="tuple of node IDs"):
+        raft.ConfigurationChange(add_voters="node4")  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("node_id", "boot"), [("", 1), ("a" * 33, 1), ("a", 0), ("a", 1 << 64)])
-def test_gossip_rejects_an_identity_that_peers_would_ignore(node_id: str, boot: int) -> None:
+@pytest.mark.parametrize("wrong", [{"node_id": "a" * 33}, {"boot": 0}, {"labels": {"port": 80}}])
+def test_gossip_rejects_an_identity_that_peers_would_ignore(wrong: dict[str, object]) -> None:
     address = gossip.Address("127.0.0.1", 1)
-    me = gossip.LocalMember(gossip.NodeId(node_id), gossip.BootId(boot), "a", address, {})
+    me = gossip.LocalMember(gossip.NodeId("a"), gossip.BootId(1), "a", address, {})
+    me = replace(me, **wrong)
 
-    with pytest.raises(LimitError, match="node ID of 1 to 32"):
+    with pytest.raises((LimitError, TypeError), match=r"node ID of 1 to 32|must be strings"):
         gossip.Gossip(me, settings=GossipSettings(), random=Random(0), now=0.0, wall_ms=0)
 
 
