@@ -63,7 +63,8 @@ class EventPublisher:
     async def _commit(
         self, requests: list[Sequence[bytes]], timeout: float, session: NodeSession | None
     ) -> list[PublishResult]:
-        command = PublishEvents(tuple(record for records in requests for record in records))
+        batch = tuple(record for records in requests for record in records)
+        command = PublishEvents(batch, closes_old_chunk=True)
         result = await self._kernel.log.execute(
             EventStateMachine, command, timeout=timeout, session=session
         )

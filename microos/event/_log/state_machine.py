@@ -55,6 +55,8 @@ class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Append events to the log atomically."""
 
     records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
+    closes_old_chunk: bool = False
+    """Only false in the logs of 0.5, which must replay to the same chunks as they did then."""
 
 
 class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -294,6 +296,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """
         records = [decode_record(data) for data in command.records]
         self._ids.expire(stamp.time)
+        if command.closes_old_chunk and self._is_open_chunk_old(stamp):
+            self._close(stamp)  # Events that have filled a quota would otherwise never expire.
         self._require_room(records, command.records)
 
         # Nothing below may fail, because a command's events are appended atomically.
