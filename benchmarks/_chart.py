@@ -45,6 +45,7 @@ TABLE_ROWS = {
         ("Write durably, 64 concurrently", "durable.put.64", False),
         ("Run async tasks, 64 concurrently", "task.noop", False),
         ("Run `def` tasks, one process per core", "task.def", False),
+        ("Render that page", "site.three", True),
         ("Read a key", "kv.get.1.asyncio", True),
         ("Write a key", "kv.put.1.asyncio", True),
         ("Increment a counter", "kv.incr.1.asyncio", True),
@@ -61,6 +62,9 @@ SECTIONS = {
         "site.incr": "Request with one increment",
         "site.page": "Page, 4 connections",
         "site.recycled": "Page, with recycled workers",
+    },
+    "Three members: the same site, with three replicas of each key": {
+        "site.three": "Page, 4 connections",
     },
     "One machine: three uvicorn workers that share a data directory": {
         "web.orders.1": "The README's order, 1 connection",
@@ -203,6 +207,9 @@ def update_table(page: str, claims: dict[str, list[Bar]]) -> str:
             peer = "Redis" if is_plain_redis else bar.peer_name
             table += f"| {operation} | {peer} | {verdict(bar.ratio)} |\n"
 
+    overload = verdict(_calls_in_time("microos") / _calls_in_time("grpc"))
+    table += f"| **Overload:** goodput at three times the capacity | gRPC | {overload} |\n"
+
     idle_mib = _largest(IDLE_MEMORY, "import_and_idle.txt") * 1e6 / 2**20
     worker_mib = _largest(WORKER_MEMORY, "soak.txt")
     agent_mib = _largest(AGENT_MEMORY, "soak.txt")
@@ -226,6 +233,14 @@ def _select(candidates: list[Bar], *, is_plain_redis: bool) -> Bar:
     if is_plain_redis:
         candidates = [bar for bar in candidates if bar.is_plain_redis]
     return candidates[0]
+
+
+def _calls_in_time(side: str) -> float:
+    """Return how many calls per second an overloaded `async def` handler finishes in time."""
+    text = (RESULTS / "overloaded_calls.txt").read_text(encoding="utf-8")
+    pattern = rf"(?ms)^async on {side}$.*?capacity: (\d+)/s.*?peak .*?goodput ([\d.]+)"
+    [(capacity, goodput)] = re.findall(pattern, text)
+    return int(capacity) * float(goodput)
 
 
 def _largest(figure: re.Pattern[str], source: str) -> float:

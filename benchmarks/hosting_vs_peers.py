@@ -10,6 +10,7 @@ reads five keys and renders for 5 ms. Any failed request or missing key fails th
 | `site.get`, `site.put`, `site.incr` | requests with that one operation, on one connection |
 | `site.page` | pages, on four connections |
 | `site.recycled` | the same, while gunicorn replaces each worker after 200 to 300 requests |
+| `site.three` | pages, with two more members as on three machines; Redis still has one server |
 | `bucket.get.*` | reads of the site's keys by another process of its machine, without HTTP |
 
 The last line has the proportional set size (PSS) of all of a site's processes once the keys are
@@ -38,19 +39,22 @@ import _harness
 import _redis
 import redis.asyncio
 from _harness import HOST, Claim, Comparison, Options
+from _members import wait_for_members
 from _wrk import Wrk
 
 import microos.aio
 import microos.blocking
-from tests.support.processes import eventually
+from tests.support.processes import eventually, free_port
 from tests.support.servers.programs import extend_path
 
+CLUSTER = "site"
 WORKERS = 5
 TIMEOUT = 120.0
 KEYS = [f"key:{number}" for number in range(50_000)]
 MAPPING = re.compile(r"^([0-9a-f]+-.*)\n(?:.*\n)*?Pss: +(\d+)", re.MULTILINE)
 
 RECYCLED = Claim("site.recycled", "ours:page", "redis:page", 4)
+THREE = Claim("site.three", "ours:page", "redis:page", 4)
 CLAIMS = [
     Claim("bucket.get.threads", "ours:threads", "redis:threads", 1),
     Claim("bucket.get.asyncio", "ours:asyncio", "redis:asyncio", 1),
@@ -59,6 +63,7 @@ CLAIMS = [
     Claim("site.incr", "ours:incr", "redis:incr", 1),
     Claim("site.page", "ours:page", "redis:page", 4),
     RECYCLED,
+    THREE,
 ]
 
 RECYCLED_ROUND_FACTOR = 4
@@ -71,7 +76,7 @@ class Site(NamedTuple):
     """The URL of its Redis server, or its data directory."""
 
 
-def start_site(stack: ExitStack, folder: Path, *, recycles: bool) -> Site:
+def start_site(stack: ExitStack, folder: Path, *, recycles: bool, is_replicated: bool) -> Site:
     """Start the side that `folder` is named after, and load its keys."""
     folder.mkdir()
     [port] = _harness.free_ports(1)
@@ -80,11 +85,15 @@ def start_site(stack: ExitStack, folder: Path, *, recycles: bool) -> Site:
     command += [f"--workers={WORKERS}", f"--timeout={TIMEOUT:.0f}"]
     if recycles:
         command += ["--max-requests=200", "--max-requests-jitter=100"]
+    seeds: list[str] = []
     if folder.name == "redis":
         store = environment["REDIS_URL"] = f"redis://{HOST}:{_redis.start(stack, folder)}"
     else:
         store = environment["MICROOS_DATA_DIR"] = str(folder / "data")
         command.append("--config=python:microos.integrations.gunicorn")
+        if is_replicated:
+            seeds = [f"127.0.0.{number}:{free_port()}" for number in (1, 2, 3)]
+            environment |= start_other_members(stack, folder, seeds)
     stack.enter_context(_harness.running_group(command, folder / "gunicorn", environment))
     _harness.wait_listening([str(port)], folder)
 
@@ -96,8 +105,19 @@ def start_site(stack: ExitStack, folder: Path, *, recycles: bool) -> Site:
         return len(workers) >= WORKERS
 
     eventually(have_all_responded, "all workers have started", timeout=TIMEOUT)
+    wait_for_members(seeds, CLUSTER, folder)
     fetch(f"{url}/load")
     return Site(url, store)
+
+
+def start_other_members(stack: ExitStack, folder: Path, seeds: list[str]) -> dict[str, str]:
+    """Start a daemon for each seed but the first, and return the variables for that one."""
+    shared = {"MICROOS_CLUSTER": CLUSTER, "MICROOS_SEEDS": ",".join(seeds), "MICROOS_PRESET": "lan"}
+    daemon = str(Path(sys.executable).with_name("microos-node"))
+    for seed in seeds[1:]:
+        command = [daemon, "--bind", seed, "--data-dir", "data"]
+        stack.enter_context(_harness.running_group(command, folder / seed, os.environ | shared))
+    return shared | {"MICROOS_BIND": seeds[0]}
 
 
 def fetch(url: str) -> bytes:
@@ -155,7 +175,10 @@ def compare(claims: list[Claim], options: Options) -> tuple[list[Comparison], st
     seconds = options.seconds * (RECYCLED_ROUND_FACTOR if recycles else 1)
     with ExitStack() as stack:
         names = ("ours", "redis")
-        sites = {name: start_site(stack, folder / name, recycles=recycles) for name in names}
+        sites = {
+            name: start_site(stack, folder / name, recycles=recycles, is_replicated=THREE in claims)
+            for name in names
+        }
         ours, peer = (megabytes_of(folder / name) for name in names)
 
         sides: dict[str, _harness.Side] = {}
@@ -177,7 +200,7 @@ def main() -> int:
     packages = (f"{each} {version(each)}" for each in ("redis", "hiredis", "flask", "gunicorn"))
     about = _harness.machine(_redis.version(), *packages)
     selected = [claim for claim in CLAIMS if claim.name in options.selected]
-    setups = groupby(selected, lambda claim: claim is RECYCLED)
+    setups = groupby(selected, lambda claim: (claim is RECYCLED, claim is THREE))
     results = [compare(list(claims), options) for _, claims in setups]
     comparisons = [comparison for found, _ in results for comparison in found]
     _, memory = results[0]

@@ -21,7 +21,6 @@ import random
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -33,8 +32,8 @@ import _redis
 import aiohttp
 from _goodput import OK, OURS, Phase, Request, Row, Trial
 from _harness import HOST
+from _members import wait_for_members
 
-from microos._node.admin.client import ControlClient
 from microos._node.web.listener import BACKLOG
 from tests.support.processes import eventually, free_port
 from tests.support.resource_usage import confined_to
@@ -105,18 +104,7 @@ def start_on_microos(trial: Trial) -> list[int]:
     if count > 1:
         shared |= {"MICROOS_SEEDS": ",".join(seeds), "MICROOS_PRESET": "lan"}
     ports = serve(trial, "_shop", [shared | {"MICROOS_BIND": seed} for seed in seeds])
-
-    def has_joined(seed: str) -> bool:
-        with ControlClient(seed, cluster=CLUSTER, timeout=5.0) as client:
-            status = client.call("status")
-            ring = client.call("ring")
-        is_complete = len(status["voters"]) == len(ring["members"]) == count
-        is_copying = count > 1 and ring["under_replicated"]
-        return bool(status["ready"] and is_complete and not is_copying)
-
-    for seed in seeds:
-        what = f"{seed} has joined; see {trial.folder}"
-        eventually(partial(has_joined, seed), what, timeout=START_TIMEOUT)
+    wait_for_members(seeds, CLUSTER, trial.folder)
     return ports
 
 
