@@ -237,7 +237,8 @@ class TaskRelay:
                 continue
             name = first.request.name
             usage = await self._tasks.room_for(name, self._clock.now() + TIMEOUT)
-            # The queue doesn't know yet about the rows that are on the page.
+            # The queue doesn't know yet about the rows that are on the page. All of them take free
+            # space, but only this function's count as its usage.
             size = _size_of(page)
             used = usage.used + size - size_of_others
             room = section.room(replace(usage, used=used, free=usage.free - size))

@@ -558,6 +558,7 @@ class RoutedEndpoint:
         declined: Mapping[str, None],
     ) -> Candidate | None:
         """Like `choose`, but for a shed call, which only a healthy instance with room may get."""
+        # Pass the full nodes off as tried, so that `choose` picks one only as a last resort.
         full = {node: True for node in self.full_nodes(now) if node not in declined}
         excluded = {**full, **tried}
         if all(each.node_id in excluded for each in self.candidates):
@@ -607,7 +608,10 @@ class RoutedEndpoint:
     def _without_outliers(
         self, candidates: Sequence[Candidate], avoided: Collection[str]
     ) -> Sequence[Candidate]:
-        """Filter out the avoided instances, or else only the ejected ones, or else none."""
+        """Drop the instances that this call avoids or that gossip suspects.
+
+        If none is left, take back the avoided ones that aren't known to fail, and finally all.
+        """
         alive = [each for each in candidates if not each.is_gossip_suspect]
         preferred = [each for each in alive if each.node_id not in avoided]
         if preferred:

@@ -152,7 +152,7 @@ class _ValidationPass:
                     model.__pydantic_fields_set__.discard(shape.fields[key].name)
 
     def _holds(self, model: Any, shape: Shape, key: str, sent: Any) -> bool:
-        """Return whether a model's field, once encoded, equals the value that was sent."""
+        """Return whether the default that an omitted field got, once encoded, is what was sent."""
         field = shape.fields.get(key)
         if field is None:
             return False

@@ -191,6 +191,7 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
                         await features.host.start()
                     yield node
             finally:
+                # These run during the node's shutdown, which begins when this block exits.
                 kernel.tasks.spawn(keep_the_site_up)
                 if plan.web_server is not None and features.task_worker is not None:
                     kernel.tasks.spawn(
