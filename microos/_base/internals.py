@@ -15,7 +15,10 @@ REMEDY = "upgrade microos, or return to the version that worked and report this 
 
 def warn_of_change(project: str, change: str, effect: str) -> None:
     message = f"in this version of {project}, {change}, so {effect}; {REMEDY}"
-    warnings.warn(message, RuntimeWarning, stacklevel=2)
+    try:
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
+    except RuntimeWarning as warning:  # Even `-W error` must not interrupt a shutdown.
+        warnings.showwarning(warning, RuntimeWarning, __file__, 0)
 
 
 def read_internal(owner: object, name: str, default: Any, *, project: str, effect: str) -> Any:

@@ -46,6 +46,9 @@ EXIT_TIMEOUT = 5.0
 LINE_MAX = 65_536
 """Captured output is passed on without waiting for a newline once it has this many bytes."""
 
+IS_FROZEN = getattr(sys, "frozen", False)
+"""A bundled application, as from PyInstaller, takes no `-P` and sets its own path."""
+
 UNSAFE_PATH = (
     "in this version of Python, `multiprocessing` doesn't use `_args_from_interpreter_flags`, so "
     f"workers could import files that were planted in the working directory; {REMEDY}"
@@ -101,7 +104,8 @@ def _run_worker(
     main: Callable[[WorkerLink], int], control: Connection, output: Connection | None
 ) -> None:
     """Set up a new worker process, and exit with the code that `main` returns."""
-    if not sys.flags.safe_path:  # The supervisor can't check a fork server's command in advance.
+    # The supervisor can't check a fork server's command in advance.
+    if not sys.flags.safe_path and not IS_FROZEN:
         raise RuntimeError(UNSAFE_PATH)
     os.setsid()  # Leave the terminal's process group, so that Ctrl-C reaches only the supervisor.
     os.set_inheritable(control.fileno(), False)  # Subprocesses must not keep the pipe open.
@@ -203,7 +207,7 @@ def _start_children_with_safe_path() -> None:
     with suppress(AttributeError):  # The check below explains this.
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
         util._args_from_interpreter_flags = lambda: [*flags, "-P"]  # type: ignore[attr-defined]
-    if "-P" not in spawn.get_command_line():
+    if "-P" not in spawn.get_command_line() and not IS_FROZEN:
         raise RuntimeError(UNSAFE_PATH)
 
 

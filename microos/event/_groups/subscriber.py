@@ -4,7 +4,7 @@
     `_store.py`         events            ├─▶ `delivery.py` ─▶ `attempts.py` ─▶ handler
     offset commits      ◀── every 0.1 s ──┘
 
-A consumer is always in one `ConsumerState`, and only starts handlers while it is `ACTIVE`:
+A consumer is always in one `MembershipState`, and only starts handlers while it is `ACTIVE`:
 
        ┌──────────────── end ───────────────────┐
        ▼                                        │
@@ -114,7 +114,7 @@ RETRY_DELAY = 1.0
 """Seconds to wait before retrying a failed step."""
 
 
-class ConsumerState(Enum):
+class MembershipState(Enum):
     """Where a consumer stands in its group. The module's docstring draws the transitions."""
 
     OUTSIDE = auto()
@@ -131,16 +131,16 @@ class ConsumerState(Enum):
 
 Trigger = Literal["join", "leave", "end", "stall", "resume"]
 
-TRANSITIONS: dict[ConsumerState, dict[Trigger, ConsumerState]] = {
-    ConsumerState.OUTSIDE: {"join": ConsumerState.ACTIVE, "stall": ConsumerState.STALLED},
-    ConsumerState.ACTIVE: {
-        "leave": ConsumerState.LEAVING,
-        "stall": ConsumerState.STALLING,
-        "end": ConsumerState.OUTSIDE,
+TRANSITIONS: dict[MembershipState, dict[Trigger, MembershipState]] = {
+    MembershipState.OUTSIDE: {"join": MembershipState.ACTIVE, "stall": MembershipState.STALLED},
+    MembershipState.ACTIVE: {
+        "leave": MembershipState.LEAVING,
+        "stall": MembershipState.STALLING,
+        "end": MembershipState.OUTSIDE,
     },
-    ConsumerState.LEAVING: {"stall": ConsumerState.STALLING, "end": ConsumerState.OUTSIDE},
-    ConsumerState.STALLING: {"resume": ConsumerState.LEAVING, "end": ConsumerState.STALLED},
-    ConsumerState.STALLED: {"resume": ConsumerState.OUTSIDE},
+    MembershipState.LEAVING: {"stall": MembershipState.STALLING, "end": MembershipState.OUTSIDE},
+    MembershipState.STALLING: {"resume": MembershipState.LEAVING, "end": MembershipState.STALLED},
+    MembershipState.STALLED: {"resume": MembershipState.OUTSIDE},
 }
 """A state ignores the triggers that it doesn't list."""
 
@@ -201,7 +201,7 @@ class GroupConsumer:
         self._leases = kernel.shutdown.leases
         self._subscriber = subscriber
         self.is_forwarding = not isinstance(subscriber, MessageSubscriber)
-        self.state = ConsumerState.OUTSIDE
+        self.state = MembershipState.OUTSIDE
         self._stopping = ShutdownPhase()
         """Keeps `run` from joining again."""
         self._number = next(context.consumer_numbers)
@@ -356,7 +356,7 @@ class GroupConsumer:
         """
         declared = self.declared
         self._require_read()
-        if self.state is ConsumerState.STALLED:
+        if self.state is MembershipState.STALLED:
             raise UnavailableError("this node cannot read new events")
 
         self._transition("join")
@@ -536,7 +536,7 @@ class GroupConsumer:
             self._require_read()
         except UnauthorizedError:
             return True
-        return self.state is not ConsumerState.ACTIVE
+        return self.state is not MembershipState.ACTIVE
 
     async def _submit(self, session: NodeSession, command: Command) -> GroupCommandApplied:
         """Commit a command, retrying until it is either applied or rejected."""
@@ -547,7 +547,7 @@ class GroupConsumer:
                     encode(command),
                     timeout=TIMEOUT,
                     session=session,
-                    at_leader=self.state is ConsumerState.STALLING,
+                    at_leader=self.state is MembershipState.STALLING,
                 )
                 break
             except MicroosError:
@@ -559,7 +559,7 @@ class GroupConsumer:
         group = self._context.state_machine.groups.get(self.declared.group)
         is_evicted = group is None or group.consumer((session.id, self._number)) is None
         # If we are leaving already, another `notify` would only make `_work` spin.
-        if is_evicted and self.state is ConsumerState.ACTIVE:
+        if is_evicted and self.state is MembershipState.ACTIVE:
             self._transition("leave")  # The attempt to rejoin reports the reason.
             self.notify()
 
@@ -788,7 +788,7 @@ class Dispatcher:
     def dispatch(self, interventions: dict[int, Intervention] | None = None) -> None:
         """Start everything that the core is ready to deliver."""
         consumer = self._consumer
-        if consumer.state is not ConsumerState.ACTIVE:
+        if consumer.state is not MembershipState.ACTIVE:
             self._core.leave()
         # Recheck the session, because a process that resumes after a long pause can reach this
         # point before the cancellation is delivered.

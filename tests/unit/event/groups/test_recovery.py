@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any
+from itertools import product
+from typing import Any, get_args
 
 import pytest
 import trio
@@ -14,6 +15,7 @@ import microos
 from microos import Event, Service, Settings
 from microos._base import limits
 from microos.event._groups.node_groups import ACCESS_CHECK_INTERVAL, ACCESS_CHECK_TIMEOUT
+from microos.event._groups.subscriber import TRANSITIONS, MembershipState, Trigger
 from microos.event._record import PARTITIONS, key_hash
 from tests.support.log_events import logged_fields
 from tests.support.scenarios.clients import start_client
@@ -263,6 +265,55 @@ def test_client_consumes_through_another_member_when_its_feed_is_stuck(fault: st
         await cluster.wait_until(lambda: len(set(group.values)) == 20, HANDOVER)
 
     run_cluster(scenario, 4, first=3, services=members(group), within=200.0)
+
+
+@pytest.mark.sim
+def test_consumer_whose_disk_recovers_while_it_is_leaving_handles_each_event_once() -> None:
+    group = Group("mailer", 0, 3, attempts=1)
+    released = trio.Event()
+
+    async def block(run: Run) -> None:
+        if run.value == -1:
+            await released.wait()
+
+    group.before = block
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.start(3)
+        await settled(cluster, group)
+        topic = cluster[0].events.topic("order.placed", int)
+        await topic.publish(-1, key=key_of(cluster, 3))
+        await cluster.wait_until(lambda: group.values == [-1], 1.0)
+        await break_disk(cluster, 3, "stalled")
+        await topic.publish_many(range(45))
+        await cluster.sleep(HANDOVER)
+
+        cluster.disk(3, stalled=False)
+        await cluster.wait_until(lambda: bool(cluster.logged("event.consumers_resumed")), 30.0)
+        released.set()
+        await cluster.sleep(5.0)
+        await topic.publish_many(range(45, 90))
+        await cluster.sleep(2.0)
+
+        assert sorted(group.values) == list(range(-1, 90))
+        assert {run.machine for run in group.runs if run.value >= 45} == {0, 3}
+
+    run_cluster(scenario, 4, first=3, settings=SETTINGS, services=members(group), within=200.0)
+
+
+def test_a_consumer_only_becomes_active_by_joining_while_it_can_read() -> None:
+    for triggers in product(get_args(Trigger), repeat=5):
+        state = MembershipState.OUTSIDE
+        can_read = True
+        for trigger in triggers:
+            before = state
+            state = TRANSITIONS[state].get(trigger, state)
+            if trigger in ("stall", "resume"):
+                can_read = trigger == "resume"
+            if state is MembershipState.ACTIVE:
+                assert can_read, triggers
+                assert before in (state, MembershipState.OUTSIDE), triggers
 
 
 @pytest.mark.sim
