@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from microos._cli import completion
 from microos._cli.contracts import is_service_name, load_contract, running_contracts
 from microos._cli.derived import custom, nonempty, word_type
@@ -27,11 +29,23 @@ _EFFECTS = {"breaking": "breaks", "unknown": "may break"}
     help="The earlier contract. Default: every running version of the service.",
 )
 @click.option("--version", metavar="VERSION", help="Compare with only this running version.")
-def breaking(target: CommandTarget, new: str, against: str | None, version: str | None) -> int:
+@click.option(
+    "--accept",
+    metavar="CHANGE",
+    multiple=True,
+    help="Let an intended change pass. Quote its line, without the verdict. Can be repeated.",
+)
+def breaking(
+    target: CommandTarget,
+    new: str,
+    against: str | None,
+    version: str | None,
+    accept: tuple[str, ...],
+) -> int:
     """Find the breaking changes in a service's contract.
 
     The command lists each change and whom it breaks: old callers, old instances or waiting tasks.
-    The exit code is 1 if a change is breaking or can't be judged, and 0 if all are compatible.
+    The exit code is 1 if a change is breaking or can't be judged, unless you accept it.
 
     NEW and OLD are each a `.json` file that `microos schema` wrote, MODULE:ATTRIBUTE for a service
     in your code, or the name of a running service.
@@ -40,6 +54,7 @@ def breaking(target: CommandTarget, new: str, against: str | None, version: str 
         microos breaking payment:service --against contract.json
         microos breaking payment:service
         microos breaking contract.json --version 1.0 --json
+        microos breaking payment:service --accept "payment.refund was removed"
     """
     from microos._contracts.changes import find_changes
 
@@ -52,14 +67,26 @@ def breaking(target: CommandTarget, new: str, against: str | None, version: str 
     else:
         earlier = [(against, load_contract(target, against, version))]
 
-    results = [(name, find_changes(old, contract)) for name, old in earlier]
-    is_compatible = all(each.verdict == "compatible" for _, found in results for each in found)
+    results = [(name, _accepting(accept, find_changes(old, contract))) for name, old in earlier]
+    changes = [each for _, found in results for each in found]
+    # This is no error, or CI would start to fail as soon as the accepted change has been released.
+    for unused in sorted(set(accept) - set(map(_headline, changes))):
+        write([StderrNotice(f"warning: --accept {unused!r} matches no change; fix or remove it")])
+
+    is_compatible = all(each.verdict in ("compatible", "accepted") for each in changes)
     comparisons = [{"against": name, "changes": found} for name, found in results]
     target.show(
         {"compatible": is_compatible, "comparisons": comparisons},
         "\n\n".join(_report(name, found) for name, found in results),
     )
     return 0 if is_compatible else 1
+
+
+def _accepting(headlines: tuple[str, ...], changes: list[ContractChange]) -> list[ContractChange]:
+    return [
+        replace(each, verdict="accepted") if _headline(each) in headlines else each
+        for each in changes
+    ]
 
 
 def _warn_of_lost_versions(target: CommandTarget, service: str, running: set[str]) -> None:
@@ -86,9 +113,13 @@ def _report(against: str, changes: list[ContractChange]) -> str:
     return "\n".join(line.replace("\n", "\\n") for line in lines)
 
 
-def _lines(change: ContractChange) -> Iterator[str]:
+def _headline(change: ContractChange) -> str:
     place = f"{change.subject}: {change.location}" if change.location else change.subject
-    yield f"{change.verdict:<12}{place} {change.change}"
+    return f"{place} {change.change}"
+
+
+def _lines(change: ContractChange) -> Iterator[str]:
+    yield f"{change.verdict:<12}{_headline(change)}"
 
     details = [change.note] if change.note else []
     if change.verdict in _EFFECTS:

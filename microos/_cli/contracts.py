@@ -12,7 +12,8 @@ import msgspec
 from microos._base import limits
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
-from microos._cli.target import CommandTarget, click, print_json
+from microos._cli.target import CommandTarget, click, print_json, write
+from microos._node.admin.output import StderrNotice
 from microos.errors import MicroosError, RejectedError, SettingsError
 
 if TYPE_CHECKING:
@@ -36,7 +37,20 @@ output_option = click.option(
 @source_argument
 @version_option
 @output_option
-def schema(target: CommandTarget, source: str, version: str | None, output: str | None) -> None:
+@click.option(
+    "--allow-missing",
+    metavar="MODULE",
+    multiple=True,
+    help="A generated client that is still missing or incomplete. Declarations that need what it "
+    "lacks are left out, with a warning. Can be repeated.",
+)
+def schema(
+    target: CommandTarget,
+    source: str,
+    version: str | None,
+    output: str | None,
+    allow_missing: tuple[str, ...],
+) -> None:
     """Print a service's contract, or the JSON schemas of one endpoint.
 
     A contract describes the endpoints, streams, tasks, events and errors of a service. It only
@@ -52,13 +66,15 @@ def schema(target: CommandTarget, source: str, version: str | None, output: str 
     """
     from microos._contracts.document import format_contract
 
+    if allow_missing and (_is_file(source) or is_service_name(source)):
+        raise click.UsageError("--allow-missing applies to MODULE:ATTRIBUTE")
     # A service's name may contain dots too.
     if is_service_name(source) and "." in source and not target.call("instances", service=source):
         if version or output:
             raise click.UsageError("--version and --output apply to a service, not to an endpoint")
         target.run("schema", endpoint=source)
         return
-    contract = load_contract(target, source, version)
+    contract = load_contract(target, source, version, allow_missing)
     _write(target, output, format_contract(contract) + "\n", contract)
 
 
@@ -89,14 +105,14 @@ def generate(target: CommandTarget, source: str, version: str | None, output: st
 
 
 def load_contract(
-    target: CommandTarget, source: str, version: str | None = None
+    target: CommandTarget, source: str, version: str | None = None, missing: tuple[str, ...] = ()
 ) -> ServiceContract:
     """Return the contract in a file, that of a service in the code, or that of a running one."""
     if is_service_name(source):
         return _only_running_contract(target, source, version)
     if version is not None:
         raise click.UsageError(f"--version applies to a running service, which {source} is not")
-    return _read(source) if _is_file(source) else _describe_code(source)
+    return _read(source) if _is_file(source) else _describe_code(source, missing)
 
 
 def running_contracts(
@@ -130,17 +146,33 @@ def _read(path: str) -> ServiceContract:
         raise SettingsError([f"cannot read the contract {path}: {error.strerror}"]) from None
 
 
-def _describe_code(source: str) -> ServiceContract:
+def _describe_code(source: str, missing: tuple[str, ...]) -> ServiceContract:
     from microos._cli.importing import TargetImportError, import_target
+    from microos._cli.missing_clients import placeholders_for, remove_incomplete
     from microos.service import Service
     from microos.service._contract import describe
 
     try:
-        with redirect_stdout(sys.stderr):  # What the module prints must not end up in the contract.
+        # What the module prints must not end up in the contract.
+        with redirect_stdout(sys.stderr), placeholders_for(missing):
             service = import_target(source, "a Service", lambda each: isinstance(each, Service))
+        if missing:
+            notices = [
+                f"left out {name}, which needs a client" for name in remove_incomplete(service)
+            ]
+            notices.append("this contract is a draft until you write it without --allow-missing")
+            write([StderrNotice(f"warning: {each}") for each in notices])
         return describe(service)
     except (TargetImportError, RejectedError) as error:
-        raise SettingsError(str(error).splitlines()) from None
+        problems = str(error).splitlines()
+        if isinstance(error.__context__, ImportError):
+            problems.append(
+                "if that is a client that you can't generate yet, start with "
+                f"`microos schema {source} --allow-missing MODULE`"
+            )
+        elif missing:
+            problems.append("if that code needs the real client, move it into a function")
+        raise SettingsError(problems) from None
 
 
 def _only_running_contract(

@@ -34,7 +34,7 @@ from microos._contracts.subschema import MismatchKind, SchemaComparison, SchemaM
 from microos.event._topic import matches_any
 from microos.settings import RpcSettings
 
-Verdict = Literal["breaking", "unknown", "compatible"]
+Verdict = Literal["breaking", "unknown", "compatible", "accepted"]
 VERDICTS: tuple[Verdict, ...] = ("breaking", "unknown", "compatible")
 
 Parties = tuple[str, ...]
@@ -139,12 +139,13 @@ def find_changes(old: ServiceContract, new: ServiceContract) -> list[ContractCha
     Raises:
         SettingsError: If the contracts are too complex to compare.
     """
+    pair = _ContractPair(old, new, ComparisonBudget(old.service))
+    changes = [*pair.functions(), *pair.errors(), *pair.events(), *pair.subscriptions()]
     if old.service != new.service:
         renamed = f"was renamed to {new.service}"
         affects = CALLERS + WAITING if old.tasks else CALLERS
-        return [ContractChange(old.service, "", renamed, "breaking", affects)]
-    pair = _ContractPair(old, new, ComparisonBudget(old.service))
-    return _merge([*pair.functions(), *pair.errors(), *pair.events(), *pair.subscriptions()])
+        changes.append(ContractChange(old.service, "", renamed, "breaking", affects))
+    return _merge(changes)
 
 
 def _merge(changes: Iterable[ContractChange]) -> list[ContractChange]:

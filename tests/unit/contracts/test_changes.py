@@ -377,6 +377,29 @@ def test_the_command_compares_files(tmp_path: Path, parameters: str, code: int, 
     assert microos("breaking", new, "--against", str(tmp_path / "absent.json")).returncode == 2
 
 
+def test_an_accepted_change_passes_and_all_others_still_fail(tmp_path: Path) -> None:
+    old = write_contract(tmp_path / "old.json", "a: int, b: int")
+    new = write_contract(tmp_path / "new.json", "")
+    command = "breaking", new, "--against", old, "--accept", "s.f: a was removed"
+
+    one = microos(*command, "--accept", "s.f")
+    both = microos(*command, "--accept", "s.f: b was removed", "--accept", "s.g was removed")
+
+    assert (one.returncode, both.returncode) == (1, 0)
+    assert "accepted    s.f: a was removed\nbreaking    s.f: b was removed" in one.stdout
+    assert "'s.g was removed' matches no change" in both.stderr
+
+
+def test_accepting_a_new_service_name_hides_no_other_change(tmp_path: Path) -> None:
+    old = write_contract(tmp_path / "old.json", "a: int")
+    new = tmp_path / "new.json"
+    new.write_text('{"contract": 1, "service": "t"}')
+
+    ended = microos("breaking", str(new), "--against", old, "--accept", "s was renamed to t")
+
+    assert "1 accepted, 1 breaking" in ended.stdout
+
+
 @pytest.mark.slow
 def test_the_command_compares_with_every_running_version(tmp_path: Path) -> None:
     new = write_contract(tmp_path / "new.json", "a: int")
