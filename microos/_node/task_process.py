@@ -595,7 +595,9 @@ class _TaskProcess:
             self._parent.send(ChildFlushing())
             await trio.to_thread.run_sync(sentry.flush)
         memory = platform.resident_memory()
-        finished = ChildFinished(end.outcome, exception, end.retry_delay, end.is_reported, memory)
+        finished = ChildFinished(
+            end.outcome, exception, end.retry_delay, end.is_reported, end.may_retry, memory
+        )
         self._parent.send(self._telemetry.take(), finished)
 
 

@@ -33,7 +33,7 @@ from inspect import isasyncgenfunction, isgeneratorfunction
 from math import inf
 from numbers import Real
 from types import MappingProxyType
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, TypeVar, Unpack, overload
 
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
@@ -68,7 +68,7 @@ from microos.settings import TaskSettings
 from microos.sync._leader_task import LeaderTask
 from microos.task._context import TaskContext, task_contexts
 from microos.task._cron import CronSchedule
-from microos.task._function import TaskEndpoint, TaskExecutor, TaskOptions, takes_tick
+from microos.task._function import TaskEndpoint, TaskOptions, resolve_options, takes_tick
 
 V = TypeVar("V")
 """The value that a lifespan hook yields."""
@@ -78,17 +78,6 @@ H = TypeVar("H", bound=Callable[..., Any])
 
 MESSAGE_TIMEOUT = 60.0
 """The default timeout for message handlers, in seconds."""
-
-TASK_TIMEOUT = 600.0
-"""The default timeout for each attempt of a task, in seconds."""
-
-TASK_BACKOFF = (1.0, 60.0)
-"""The default first and longest delay between a task's attempts, in seconds."""
-
-TASK_CONCURRENCY = 64
-TASK_CRASHES = 3
-TASK_INTERRUPTIONS = 5
-
 
 _EVENTS = "__microos_events__"
 """Gives a handler its service's events, because a task's child process imports only the handler."""
@@ -120,10 +109,12 @@ class Service:
         shed_load: Whether an instance refuses the calls that it can't finish in time, with
             `OverloadedError`, before their handlers start. Defaults to True. Without it, calls
             queue until they time out.
+        task_defaults: A dict of `microos.task.TaskOptions`, such as `{"attempts": 3}`, for each
+            task and cron job that doesn't set them itself. Empty by default.
 
     Raises:
-        TypeError: If `name` or `version` is not a string.
-        ValueError: If `name` is empty, too long or reserved.
+        TypeError: If `name` or `version` is not a string, or a task option is unknown or mistyped.
+        ValueError: If `name` is empty, too long or reserved, or a task option is out of range.
 
     Example:
         >>> greeter = microos.Service("greeter", version="1.0")
@@ -155,6 +146,7 @@ class Service:
         version: str = "0",
         labels: Mapping[str, str] | None = None,
         shed_load: bool = True,
+        task_defaults: TaskOptions | None = None,
     ) -> None:
         require_str("the service name", name)
         require_str("the service version", version)
@@ -176,6 +168,8 @@ class Service:
         """The labels that this instance announces."""
         self.shed_load: bool = shed_load
         """Whether the service sheds load when queueing would make calls miss their deadlines."""
+        self._task_defaults: TaskOptions = {**(task_defaults or {})}
+        resolve_options(self._task_defaults)  # A mistake should raise here, and not at some task.
 
         # What the decorators have declared so far.
         self._endpoints: dict[str, Endpoint] = {}
@@ -508,17 +502,8 @@ class Service:
         /,
         *,
         name: str | None = ...,
-        attempts: int = ...,
-        timeout: float = ...,
-        backoff: float | tuple[float, float] = ...,
-        concurrency: int = ...,
-        global_concurrency: int | None = ...,
-        rate: float | None = ...,
-        max_crashes: int = ...,
-        max_interruptions: int = ...,
-        at_most_once: bool = ...,
-        executor: TaskExecutor = ...,
         raises: Sequence[type[MicroosError]] = ...,
+        **options: Unpack[TaskOptions],
     ) -> Callable[[H], H]: ...
     def task(
         self,
@@ -526,17 +511,8 @@ class Service:
         /,
         *,
         name: str | None = None,
-        attempts: int = ATTEMPTS,
-        timeout: float = TASK_TIMEOUT,
-        backoff: float | tuple[float, float] = TASK_BACKOFF,
-        concurrency: int = TASK_CONCURRENCY,
-        global_concurrency: int | None = None,
-        rate: float | None = None,
-        max_crashes: int = TASK_CRASHES,
-        max_interruptions: int = TASK_INTERRUPTIONS,
-        at_most_once: bool = False,
-        executor: TaskExecutor = "process",
         raises: Sequence[type[MicroosError]] = (),
+        **options: Unpack[TaskOptions],
     ) -> Any:
         """Declare a background task. Use it as `@service.task` or `@service.task(...)`.
 
@@ -549,36 +525,17 @@ class Service:
                 `microos.task.RetryLater` to choose the delay before the next one.
             name: Takes the place of the function's name, so that you can rename the function while
                 its tasks are waiting. Defaults to the function's name.
-            attempts: How many times the function may raise an exception or time out before the
-                task fails. Defaults to 20.
-            timeout: Seconds of running time after which an attempt is killed or cancelled, or
-                `math.inf`. Defaults to 600.
-            backoff: The seconds before a retry, either fixed or as a pair of the first and the
-                longest delay, between which they double. Each varies by 10%. Defaults to (1, 60).
-            concurrency: The maximum number of these tasks that each instance runs concurrently.
-                Child processes are also limited by the `task.processes` setting. Defaults to 64.
-            global_concurrency: The same limit for all instances combined. By default there is none.
-            rate: The maximum number of attempts that start per second, on all instances combined.
-                By default there is no limit.
-            max_crashes: How many times the process that runs the task may die before the task
-                fails. A worker that died just before it got the task counts too. Defaults to 3.
-            max_interruptions: How many times the task may be interrupted by its worker's shutdown,
-                or by the loss of its child's parent, before it fails. Defaults to 5.
-            at_most_once: If true, the task fails instead of ever running again, even after a crash
-                or a shutdown. This overrides `attempts`, `max_crashes` and `max_interruptions`
-                with 1. Defaults to false.
-            executor: Where a `def` function runs. With `"process"`, the default, it must be
-                importable. With `"thread"` it can be a closure, but can't be stopped, and a crash
-                takes the worker down. An `async def` function always runs on the event loop.
             raises: Your own error classes that are ordinary outcomes, such as a declined card. They
                 belong to the contract, and cause no error log, finding or alert. Empty by default.
+            **options: Any of the `microos.task.TaskOptions`, such as `attempts`, `retry_on` and
+                `timeout`. They default to the service's `task_defaults`.
 
         Returns:
             The function itself, so you can still call it directly; or a decorator, if `function` is
             omitted.
 
         Raises:
-            TypeError: If the function isn't a valid handler, or uses streams.
+            TypeError: If the function is invalid or uses streams, or an option is unknown.
             ValueError: If an option is out of range, or the function is already declared.
 
         Example:
@@ -590,22 +547,11 @@ class Service:
             >>> await handle.result()
             'sent to ann@example.com'
         """
-        options = TaskOptions(
-            name=name,
-            attempts=attempts,
-            timeout=timeout,
-            backoff=backoff,
-            concurrency=concurrency,
-            global_concurrency=global_concurrency,
-            rate=rate,
-            max_crashes=max_crashes,
-            max_interruptions=max_interruptions,
-            at_most_once=at_most_once,
-            executor=executor,
-        )
+        _check_name_option(name)
+        options = self._with_task_defaults(options)
 
         def declare(decorated: H) -> H:
-            self._add_endpoint(TaskEndpoint(self.name, decorated, options, raises))
+            self._add_endpoint(TaskEndpoint(self.name, decorated, name, options, raises))
             return decorated
 
         return declare if function is None else declare(function)
@@ -618,13 +564,7 @@ class Service:
         overlap: Literal["skip", "allow"] = "skip",
         catch_up: float = inf,
         name: str | None = None,
-        attempts: int = ATTEMPTS,
-        timeout: float = TASK_TIMEOUT,
-        backoff: float | tuple[float, float] = TASK_BACKOFF,
-        max_crashes: int = TASK_CRASHES,
-        max_interruptions: int = TASK_INTERRUPTIONS,
-        at_most_once: bool = False,
-        executor: TaskExecutor = "process",
+        **options: Unpack[TaskOptions],
     ) -> Callable[[H], H]:
         """Return a decorator that declares a task and enqueues it on a schedule.
 
@@ -643,13 +583,7 @@ class Service:
             catch_up: How many seconds late a tick may be enqueued, at least 10. After an outage,
                 only the last missed tick runs. By default it runs however late it is.
             name: As for `task`. Defaults to the function's name.
-            attempts: As for `task`. Defaults to 20.
-            timeout: As for `task`. Defaults to 600 seconds.
-            backoff: As for `task`. Defaults to between 1 and 60 seconds.
-            max_crashes: As for `task`. Defaults to 3.
-            max_interruptions: As for `task`. Defaults to 5.
-            at_most_once: As for `task`. Defaults to false.
-            executor: As for `task`. Defaults to `"process"`.
+            **options: As for `task`.
 
         Raises:
             TypeError: If the function isn't a valid task, or has other required parameters.
@@ -666,28 +600,28 @@ class Service:
         schedule = CronSchedule(
             self.name, expression, timezone=timezone, overlap=overlap, catch_up=catch_up
         )
-        options = TaskOptions(
-            name=name,
-            attempts=attempts,
-            timeout=timeout,
-            backoff=backoff,
-            concurrency=TASK_CONCURRENCY,
-            global_concurrency=None,
-            rate=None,
-            max_crashes=max_crashes,
-            max_interruptions=max_interruptions,
-            at_most_once=at_most_once,
-            executor=executor,
-        )
+        _check_name_option(name)
+        options = self._with_task_defaults(options)
 
         def declare(function: H) -> H:
-            endpoint = TaskEndpoint(self.name, function, options)
+            endpoint = TaskEndpoint(self.name, function, name, options)
             _check_schedulable(endpoint)
             self._add_endpoint(endpoint)
             self._schedules.append((endpoint, schedule))
             return function
 
         return declare
+
+    def _with_task_defaults(self, own: TaskOptions) -> TaskOptions:
+        options = self._task_defaults | own
+        resolved, _ = resolve_options(options)
+        asks_for_retries = own.get("attempts", 1) > 1 or own.get("retry_on")
+        if asks_for_retries and resolved.at_most_once and "at_most_once" not in own:
+            raise ValueError(
+                f"{self.name}: this task would never be retried, because task_defaults has "
+                "at_most_once; pass at_most_once=False too"
+            )
+        return options
 
     def _check_attempts(self, attempts: int) -> None:
         require_count("attempts", attempts)
@@ -953,6 +887,16 @@ def _check_group_length(subscriber: Endpoint, group: str) -> None:
         raise ValueError(
             f"{subscriber.name}: the group name must be at most {limits.SERVICE_NAME_LENGTH} "
             f"characters long, got {len(group)}"
+        )
+
+
+def _check_name_option(name: str | None) -> None:
+    if name is None:
+        return
+    require_str("name", name)
+    if not name or "." in name:
+        raise ValueError(
+            f"name must be a word without dots, got {name!r}; the service's name is added to it"
         )
 
 

@@ -18,6 +18,7 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.task._current import CurrentTask, RetryLater, current_task
+    from microos.task._function import TaskOptions
     from microos.task._handle import TaskHandle
     from microos.task._record import (
         TaskAttempt,
@@ -37,6 +38,7 @@ __all__ = [
     "TaskDetails",
     "TaskEnqueuer",
     "TaskHandle",
+    "TaskOptions",
     "TaskState",
     "TaskStatus",
     "TaskStep",

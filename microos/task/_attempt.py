@@ -15,7 +15,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import encode
-from microos._base.exceptions import origin_of, unwrap_group
+from microos._base.exceptions import leaves_of, origin_of, unwrap_group
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event, safe_excerpt
 from microos._base.telemetry.span import TASK_ID
@@ -47,6 +47,8 @@ class AttemptEnd(NamedTuple):
     """The seconds that the function asked to wait by raising `RetryLater`."""
     is_reported: bool = False
     """Whether its failure has been sent to Sentry."""
+    may_retry: bool = True
+    """False if the function's `retry_on` doesn't cover its failure."""
 
     @property
     def is_error(self) -> bool:
@@ -310,7 +312,16 @@ class LocalAttempt:
             has_declared_error=is_ordinary,
             ending_steps=() if self._steps is None else self._steps.rejections.ending_steps(cause),
         )
-        return AttemptEnd(outcome, raised)
+        return AttemptEnd(outcome, raised, may_retry=self._may_retry(raised))
+
+    def _may_retry(self, raised: BaseException) -> bool:
+        lacked_room = self._steps is not None and self._steps.lacked_room
+        if lacked_room or not self._has_started:
+            return True  # This isn't the function's failure, so `retry_on` has no say.
+        retry_on = self._function.endpoint.retry_on
+        if isinstance(raised, retry_on):
+            return True
+        return all(isinstance(each, retry_on) for each in leaves_of(raised))
 
     # Called in the function's thread.
 
@@ -360,7 +371,8 @@ def timed_out(function: BoundTask, action: str) -> AttemptEnd:
         "`Service.task` if it needs longer"
     )
     error = RemoteError(f"{function.endpoint.name}: {problem}", reason="timeout")
-    return AttemptEnd(AttemptOutcome("failed", problem, _pack(error)))
+    outcome = AttemptOutcome("failed", problem, _pack(error))
+    return AttemptEnd(outcome, may_retry=function.endpoint.options.retries_timeouts)
 
 
 def _raised_by_function(error: MicroosError) -> BaseException:

@@ -169,5 +169,6 @@ class ChildFinished(NamedTuple):
     exception: bytes
     retry_delay: float | None
     is_reported: bool
+    may_retry: bool
     memory: int
     """The child's resident set size, in bytes."""

@@ -7,11 +7,12 @@ from dataclasses import dataclass, replace
 from functools import wraps
 from hashlib import sha256
 from numbers import Real
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypedDict
 
 from microos._base import limits
-from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.arguments import require_count, require_seconds
 from microos._base.backoff import Backoff
+from microos._base.exceptions import is_microos_module
 from microos._base.values.secrets import add_marker
 from microos._base.values.times import is_datetime_type
 from microos._endpoints.endpoint import Endpoint
@@ -22,7 +23,7 @@ from microos.errors import LimitError, MicroosError, RejectedError
 from microos.settings import TaskSettings
 from microos.task._commands import FunctionSpec
 from microos.task._context import TaskContext
-from microos.task._current import RETRY_DELAY_MAX, RunningAttempt, running_attempt
+from microos.task._current import RETRY_DELAY_MAX, RetryLater, RunningAttempt, running_attempt
 from microos.task._loaded_code import remember_code
 from microos.task._record import check_task_name, has_json_arguments
 
@@ -51,32 +52,117 @@ def add_task_module(name: str) -> None:
             callback()
 
 
-@dataclass(frozen=True, kw_only=True)
-class TaskOptions:
-    """The options of `Service.task`."""
+class TaskOptions(TypedDict, total=False):
+    """The keyword arguments of `Service.task` and `Service.cron` that a service can set for all.
 
-    name: str | None
+    A task's own option takes precedence over the service's `task_defaults`.
+
+    Example:
+        >>> careful = microos.task.TaskOptions(attempts=5, retry_on=ConnectionError)
+        >>> mailer = microos.Service("mailer", task_defaults=careful)
+        >>> @mailer.task(attempts=10)
+        ... async def send_mail(address: str) -> None: ...
+    """
+
     attempts: int
+    """How many times the function may raise or time out before the task fails. Defaults to 20."""
+    retry_on: type[Exception] | Sequence[type[Exception]] | None
+    """The exceptions to retry, with their subclasses. Defaults to None, which retries all.
+
+    Any other exception fails the task immediately, as does a group that contains one. An attempt
+    that exceeds its `timeout` counts as a `TimeoutError`. Whatever you list, `RetryLater` is
+    retried, and a `RejectedError` of your own isn't.
+    """
     timeout: float
+    """Seconds after which an attempt is killed or cancelled, or `math.inf`. Defaults to 600."""
     backoff: float | tuple[float, float]
+    """The seconds before a retry, which vary by 10%. Defaults to (1, 60).
+
+    A pair gives the first and the longest delay, between which the delays double.
+    """
     concurrency: int
+    """How many tasks of the function each instance runs concurrently. Defaults to 64.
+
+    Child processes are also limited by the `task.processes` setting.
+    """
     global_concurrency: int | None
+    """The same limit for all instances combined. By default there is none."""
     rate: float | None
+    """How many of the function's attempts start per second in the cluster. Unlimited by default."""
     max_crashes: int
+    """How many times the task's process may die before the task fails. Defaults to 3.
+
+    A worker that died just before it got the task counts too.
+    """
     max_interruptions: int
+    """How many times the task may be interrupted before it fails. Defaults to 5.
+
+    Its worker's shutdown interrupts it, and so does the loss of its child's parent.
+    """
     at_most_once: bool
+    """Whether the task fails instead of ever running again, even after a crash. Defaults to false.
+
+    This overrides `attempts`, `max_crashes` and `max_interruptions` with 1.
+    """
     executor: TaskExecutor
+    """Where a `def` function runs. An `async def` function always runs on the event loop.
+
+    With `"process"`, the default, it must be importable. With `"thread"` it can be a closure, but
+    can't be stopped, and a crash takes the worker down.
+    """
+
+
+def resolve_options(
+    options: TaskOptions,
+) -> tuple[ResolvedTaskOptions, tuple[type[BaseException], ...]]:
+    """Validate a task's options, and return them along with the exceptions to retry.
+
+    The exceptions are kept apart because the options are pickled for the task runner, which must
+    not import the application.
+    """
+    given: dict[str, Any] = dict(options)
+    for name in given:
+        if name not in TaskOptions.__annotations__:
+            choices = ", ".join(TaskOptions.__annotations__)
+            raise TypeError(f"unknown task option {name!r}; choose from {choices}")
+    retry_on = _retried_classes(given.pop("retry_on", None))
+    retries_timeouts = issubclass(TimeoutError, retry_on)
+    return ResolvedTaskOptions(**given, retries_timeouts=retries_timeouts), retry_on
+
+
+def _retried_classes(retry_on: Any) -> tuple[type[BaseException], ...]:
+    if retry_on is None:
+        return (BaseException,)
+    classes = retry_on if isinstance(retry_on, tuple | list) else [retry_on]
+    for each in classes:
+        if not (isinstance(each, type) and issubclass(each, Exception)):
+            raise TypeError(f"retry_on must be an exception class or a list of them, got {each!r}")
+        if issubclass(each, RejectedError) and not is_microos_module(each.__module__):
+            raise ValueError(
+                f"retry_on lists {each.__name__}, but a RejectedError always fails its task; "
+                "catch it, and raise microos.task.RetryLater"
+            )
+    return (RetryLater, *classes)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResolvedTaskOptions:
+    """Valid `TaskOptions`, with the defaults filled in."""
+
+    attempts: int = 20
+    timeout: float = 600.0
+    backoff: float | tuple[float, float] = (1.0, 60.0)
+    concurrency: int = 64
+    global_concurrency: int | None = None
+    rate: float | None = None
+    max_crashes: int = 3
+    max_interruptions: int = 5
+    at_most_once: bool = False
+    executor: TaskExecutor = "process"
+    retries_timeouts: bool
 
     def __post_init__(self) -> None:
         """Raise `TypeError` or `ValueError` for the first option that is invalid."""
-        if self.name is not None:
-            require_str("name", self.name)
-            if not self.name or "." in self.name:
-                raise ValueError(
-                    f"name must be a word without dots, got {self.name!r}; the service's name is "
-                    "added to it"
-                )
-
         _require_between_one_and(BUDGET_MAX, "attempts", self.attempts)
         _require_between_one_and(BUDGET_MAX, "max_crashes", self.max_crashes)
         _require_between_one_and(BUDGET_MAX, "max_interruptions", self.max_interruptions)
@@ -150,21 +236,22 @@ class TaskEndpoint(Endpoint):
         self,
         service: str,
         function: Callable[..., Any],
+        name: str | None,
         options: TaskOptions,
         raises: Sequence[type[MicroosError]] = (),
     ) -> None:
+        self.options, self.retry_on = resolve_options(options)
         super().__init__(
             service,
             function,
-            function=options.name or "",
+            function=name or "",
             internal=True,
-            timeout=options.timeout,
+            timeout=self.options.timeout,
             raises=raises,
         )
         check_task_name(self.name)
         if self.yields or self.stream_index is not None:
             raise TypeError(f"{self.name}: a task cannot take or return a stream")
-        self.options = options
         self.selectors = {self.name, self.function}
         """The names by which `task.only` can select this task."""
         self.fingerprint = fingerprint_of(self.schema)
@@ -172,7 +259,7 @@ class TaskEndpoint(Endpoint):
         self._has_ignored_field = False
         self.is_async = is_async(function)
         self.invoke = _noting_return(self.name, self.invoke, is_async=self.is_async)
-        self.asks_for_process = not self.is_async and options.executor == "process"
+        self.asks_for_process = not self.is_async and self.options.executor == "process"
         if self.asks_for_process:
             remember_code(importing=getattr(function, "__module__", ""))
 

@@ -520,7 +520,11 @@ class _ProcessAttempt:
             if finished.exception:  # Unpickling runs the application's code.
                 exception = await trio.to_thread.run_sync(unpack_exception, finished.exception)
             return AttemptEnd(
-                finished.outcome, exception, finished.retry_delay, finished.is_reported
+                finished.outcome,
+                exception,
+                finished.retry_delay,
+                finished.is_reported,
+                finished.may_retry,
             )
         if child.has_returned:
             problem = f"the function returned, but {child.describe_exit()}"

@@ -86,6 +86,8 @@ class AttemptSteps:
         """The coroutines that `on_failure` has returned, until they start."""
         self._executor_jobs: ExecutorJobs | None = None
         self._is_stale = False
+        self.lacked_room = False
+        """Whether `task.quota` has held up a step or a compensation."""
         self.rejections = AttemptRejections(assignment.steps)
         self._final_errors: list[BaseException] = []
         """Rejections and unusable results. A retry would fail alike, and might repeat an effect."""
@@ -329,6 +331,7 @@ class AttemptSteps:
 
     def _require_room(self, subject: str) -> None:
         if not self._assignment.may_run_steps:
+            self.lacked_room = True
             raise LimitError(
                 f"{subject} has to wait for another attempt, because the rest of `task.quota` is "
                 "reserved for the tasks that have already stored steps; let those finish",
@@ -368,6 +371,7 @@ class AttemptSteps:
     async def _commit(self, request: RecordStep | AddCompensation, subject: str) -> None:
         result = await self._submit_until_decided(request, subject)
         if result.lacks_room:
+            self.lacked_room = True
             raise quota_error(f"cannot store {subject}", result)
         (verdict,) = result.verdicts
         if verdict == "too_large":

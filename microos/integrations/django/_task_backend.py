@@ -40,7 +40,13 @@ from microos.integrations._frameworks import logger, process_node
 from microos.integrations.django import _project
 from microos.service._service import Service
 from microos.task._current import current_task
-from microos.task._function import add_task_module, fingerprint_of, is_attempt_strict, task_modules
+from microos.task._function import (
+    TaskOptions,
+    add_task_module,
+    fingerprint_of,
+    is_attempt_strict,
+    task_modules,
+)
 from microos.task._record import TaskDetails, service_of
 
 if django.VERSION >= (6, 0):
@@ -66,10 +72,7 @@ if sys.version_info >= (3, 14):
 else:
     _signature = signature
 
-OPTIONS = (
-    *("attempts", "timeout", "backoff", "concurrency", "global_concurrency", "rate"),
-    *("max_crashes", "max_interruptions", "at_most_once", "executor"),
-)
+OPTIONS = tuple(TaskOptions.__annotations__)
 """The parameters of `Service.task` that a backend's `OPTIONS` can set, in either case."""
 
 STATUSES = {
@@ -468,6 +471,8 @@ def _task_options(given: Mapping[str, Any]) -> dict[str, Any]:
         if name.lower() not in OPTIONS:
             raise ValueError(f"unknown option {name!r}; choose from {', '.join(OPTIONS).upper()}")
         options[name.lower()] = value
+    if options.get("retry_on") and "attempts" not in map(str.lower, given):
+        raise ValueError("RETRY_ON has no effect with the default of one attempt; set ATTEMPTS too")
     return options
 
 

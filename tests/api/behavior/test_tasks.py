@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pytest
 from pydantic import BaseModel, SecretStr
@@ -203,3 +204,67 @@ async def test_a_batch_says_which_of_its_tasks_were_stored(app: App) -> None:
     await rival.cancel()
     ids = await tasks.enqueue_many(measure, calls, ids=[*"abcd"], timeout=PATIENCE)
     assert [await tasks.get(id, measure).result(timeout=PATIENCE) for id in ids] == lengths
+
+
+async def test_tasks_retry_the_exceptions_that_they_or_their_service_list(app: App) -> None:
+    mailer = Service("mailer", task_defaults={"attempts": 2, "backoff": 0, "retry_on": OSError})
+    errors = {
+        "listed": ConnectionError(),
+        "other": KeyError(),
+        "later": microos.task.RetryLater(0),
+        "group": ExceptionGroup("", [OSError(), OSError()]),
+        "mixed": ExceptionGroup("", [OSError(), KeyError()]),
+    }
+    runs: list[str] = []
+
+    async def fail(error: str) -> None:
+        runs.append(error)
+        raise errors[error]
+
+    @mailer.task
+    async def send(error: str) -> None:
+        await fail(error)
+
+    @mailer.task(retry_on=None, attempts=3)
+    async def insist(error: str) -> None:
+        await fail(error)
+
+    @mailer.cron("0 0 29 2 *")
+    async def saga(error: str = "") -> None:
+        await microos.current_task().step("fail", fail, error)
+
+    async def attempts(task: Any, error: str) -> int:
+        runs.clear()
+        with pytest.raises(RemoteError, match=type(errors[error]).__name__):
+            await (await node.tasks.enqueue(task, error)).result(timeout=PATIENCE)
+        return len(runs)
+
+    node = await app.open(mailer)
+
+    assert [await attempts(send, error) for error in errors] == [2, 1, 2, 2, 1]
+    assert [await attempts(saga, error) for error in errors] == [2, 1, 2, 2, 1]
+    assert await attempts(insist, "other") == 3
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"autoretry_for": [OSError]}, "choose from attempts, retry_on"),
+        ({"retry_on": "OSError"}, "must be an exception class"),
+        ({"retry_on": [BouncedError]}, "always fails its task"),
+        ({"attempts": 0}, "attempts must be"),
+    ],
+)
+def test_a_wrong_task_option_is_rejected_where_it_is_written(options: Any, problem: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=problem):
+        Service("mailer", task_defaults=options)
+    with pytest.raises((TypeError, ValueError), match=problem):
+        Service("mailer").task(**options)
+
+
+def test_a_default_of_at_most_once_never_silently_overrides_the_retries_of_a_task() -> None:
+    mailer = Service("mailer", task_defaults={"at_most_once": True})
+
+    mailer.task(attempts=3, at_most_once=False)
+    with pytest.raises(ValueError, match="at_most_once=False"):
+        mailer.task(attempts=3)

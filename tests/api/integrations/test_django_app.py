@@ -368,6 +368,8 @@ def test_mistakes_fail_the_system_check_and_the_startup(site: Site) -> None:
 def test_the_tasks_backend_names_a_wrong_option_and_a_missing_extra(site: Site) -> None:
     site.variables["TASK_OPTIONS"] = '{"RETRIES": 3}'
     assert "choose from ATTEMPTS" in site.run("python -m django check", status=1)
+    site.variables["TASK_OPTIONS"] = '{"RETRY_ON": ["OSError"]}'
+    assert "set ATTEMPTS too" in site.run("python -m django check", status=1)
 
     if VERSION < (6, 0):  # Later versions need no backport.
         site.variables |= environment_with("microos[cron,django]").variables

@@ -336,7 +336,7 @@ def test_sagas_that_an_outage_has_stopped_halfway_keep_room_to_finish() -> None:
         effects.append(microos.current_task().idempotency_key())
         return bytes(20_000)
 
-    @orders.task(concurrency=4)
+    @orders.task(concurrency=4, retry_on=OSError)  # A lack of room is retried all the same.
     async def place() -> None:
         for name in ("charge", "ship"):
             await microos.current_task().step(name, act, name)

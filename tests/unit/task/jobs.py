@@ -177,3 +177,17 @@ def crash_after_rejection(folder: str) -> None:
     finally:
         if task.attempt == 1:
             os._exit(1)
+
+
+@service.task(retry_on=OddError, attempts=3, backoff=0, timeout=2.0)
+def fail_differently(hangs: bool) -> None:
+    if microos.current_task().attempt == 1:
+        raise OddError(code=1)
+    if hangs:
+        time.sleep(600)
+    raise KeyError("unlisted")
+
+
+@service.task(retry_on=TimeoutError, attempts=2, backoff=0, timeout=0.5)
+def always_time_out() -> None:
+    time.sleep(600)

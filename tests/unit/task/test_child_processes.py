@@ -425,3 +425,15 @@ def test_a_rejection_survives_the_crash_of_a_child_but_not_a_manual_retry(tmp_pa
             assert handle.status().has_declared_error
             assert handle.details().error_fields == {"floors": [1, 2]}
             assert (tmp_path / "runs").read_text().split() == ["suite"] * runs
+
+
+def test_an_exception_or_a_timeout_in_a_child_is_retried_only_if_it_is_listed() -> None:
+    with worker() as node:
+        for handle, problem in [
+            (node.tasks.enqueue(jobs.fail_differently, hangs=False), "KeyError"),
+            (node.tasks.enqueue(jobs.fail_differently, hangs=True), "timed out"),
+            (node.tasks.enqueue(jobs.always_time_out), "timed out"),
+        ]:
+            with pytest.raises(RemoteError, match=problem):
+                handle.result(timeout=PATIENCE)
+            assert handle.status().attempts == 2

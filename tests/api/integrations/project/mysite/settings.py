@@ -31,7 +31,7 @@ TASKS = {
     },
     "patient": {
         "BACKEND": "mysite.backends.CustomBackend",
-        "OPTIONS": {"ATTEMPTS": 3, "BACKOFF": 0},
+        "OPTIONS": {"ATTEMPTS": 3, "BACKOFF": 0, "RETRY_ON": [ValueError]},
     },
 }
 
