@@ -43,7 +43,7 @@ def _name_of_caller(title: str) -> str:
     module, file = _calling_module()
     candidates = [*module.split("."), file.stem, "-".join(title.lower().split())]
 
-    # The last of these holds the top-level package. A directory with a digit in its name may be
+    # Go up to the directory that holds the top-level package. One with a digit in its name may be
     # that of a release, which would rename the application with every deployment.
     directories = [each.name for each in file.parents[: module.count(".") + 1]]
     candidates += [name for name in directories if not re.search(r"\d", name)]

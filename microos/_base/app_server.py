@@ -118,18 +118,19 @@ def is_serving_web() -> bool:
 
 
 def _detect_server() -> AppServer | None:
+    """Return the server whose code is on the main thread's stack, or else uWSGI, or None."""
     # An imported server is no evidence, because management commands import daphne too.
-    name = ""
+    server_name = ""
     stack = _stack_of(threading.main_thread())
     for frame in stack:
         module = str(frame.f_globals.get("__name__"))
         if module == "multiprocessing.process":
-            return _server_of_child(name)  # Any further frames are the parent's.
+            return _server_of_child(server_name)  # Any further frames are the parent's.
         if _function_of(frame) in (GUNICORN_SPAWN, GUNICORN_BOOT):
             return _server_of_gunicorn_worker(_worker_on(stack))
         if module.partition(".")[0] in SERVERS:
-            name = module.partition(".")[0]
-    if name:
+            server_name = module.partition(".")[0]
+    if server_name:
         return AppServer(os.getpid())
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is not None and hasattr(uwsgi, "masterpid"):
@@ -175,7 +176,7 @@ def _worker_on(stack: list[FrameType]) -> Any:
 
 
 def _server_of_child(name: str) -> AppServer | None:
-    """Return the server of a process that `multiprocessing` has started."""
+    """Return the server `name`, if any, which has started this process with `multiprocessing`."""
     if not name:
         return None
     pid = sys.modules["multiprocessing"].parent_process().pid
@@ -185,13 +186,14 @@ def _server_of_child(name: str) -> AppServer | None:
 
 
 def _server_of_gunicorn_worker(worker: Any) -> AppServer | None:
+    """Return a worker's server, with a test of whether all of it is stopping or only the worker."""
     if worker.pid != os.getpid():
-        return None
+        return None  # This is a fork of the worker, which has inherited its stack.
     listeners: set[str] = set()
     with suppress(OSError, AttributeError):  # A worker that is exiting has closed them.
         listeners = {platform.socket_name(each.fileno()) for each in worker.sockets}
     # gunicorn closes its listeners before it tells the workers to stop, unless each has its own.
-    shows_listeners = bool(listeners) and not worker.cfg.reuse_port
+    shares_listeners = bool(listeners) and not worker.cfg.reuse_port
 
     timed_out = threading.Event()
     configured_hook = worker.cfg.worker_abort
@@ -204,11 +206,11 @@ def _server_of_gunicorn_worker(worker: Any) -> AppServer | None:
 
     def is_stopping(registered: Collection[int]) -> bool:
         if timed_out.is_set():
-            return False
-        files = platform.open_files(worker.ppid) if shows_listeners else None
-        if files is None:
+            return False  # gunicorn replaces a worker that it has aborted for hanging.
+        master_files = platform.open_files(worker.ppid) if shares_listeners else None
+        if master_files is None:
             return _is_not_replacing_workers(worker.ppid, registered)
-        return not listeners & files
+        return not listeners & master_files
 
     return AppServer(worker.ppid, is_stopping, _gunicorn_generation(worker.cfg))
 
@@ -234,6 +236,7 @@ def _is_uwsgi_stopping(registered: Collection[int]) -> bool:
 
 
 def _is_uvicorn_stopping(pid: int, registered: Collection[int]) -> bool:
+    """Return whether uvicorn as a whole is stopping, rather than replacing this worker."""
     with suppress(AttributeError):
         server = _signal_receiver()
         if not server.should_exit:
@@ -246,7 +249,10 @@ def _is_uvicorn_stopping(pid: int, registered: Collection[int]) -> bool:
 
 
 def _is_not_replacing_workers(pid: int, registered: Collection[int]) -> bool:
-    """Guess whether a server is stopping. A wrong yes has the effect of a graceful restart."""
+    """Guess that a server is stopping if it starts no worker besides the `registered` PIDs.
+
+    A wrong yes has the effect of a graceful restart.
+    """
     if _has_reached_request_limit():
         return False
     # The server replaces the other workers only once they have exited.

@@ -46,7 +46,8 @@ def collector_paused() -> Iterator[None]:
     finally:
         young_objects, _, _ = gc.get_count()
         if young_objects > LARGE_IMPORT and not gc.get_freeze_count():
-            # The round trip moves everything to the oldest generation, without looking at it.
+            # Move everything to the oldest generation, or the next collection would search it all.
+            # We don't if the host has frozen objects, because this would unfreeze those too.
             gc.freeze()
             gc.unfreeze()
         gc.enable()

@@ -150,7 +150,7 @@ def write_at(descriptor: int, buffers: Sequence[memoryview], offset: int) -> int
 def mount_id(path: str) -> int:
     """Return a number that changes if a file's file system is mounted anew, or 0 if there is none.
 
-    ext4, XFS and some others create a directory in sysfs at that time, but not for a bind mount.
+    It is the inode of the sysfs directory that ext4, XFS or F2FS creates, except for a bind mount.
     """
     with suppress(OSError):
         device = os.stat(path).st_dev
@@ -226,6 +226,7 @@ def mount_point_of(path: Path) -> Path:
         return next(filter(os.path.ismount, candidates))
     # On Linux, `ismount` misses bind mounts, and accepts Btrfs subvolumes, which anyone can create.
     escaped = [line.split(b" ")[1] for line in lines]
+    # The kernel writes spaces and the like as octal escapes.
     mounted = {each.decode("unicode_escape").encode("latin-1") for each in escaped}
     return next((each for each in candidates if bytes(each) in mounted), Path("/"))
 
@@ -738,7 +739,7 @@ def spare_memory() -> float:
         limit = int(Path("/sys/fs/cgroup/memory.max").read_bytes())
         lines = Path("/sys/fs/cgroup/memory.stat").read_bytes().splitlines()
         usage = {name: int(size) for name, size in map(bytes.split, lines)}
-        return limit - usage[b"anon"] - usage[b"shmem"]  # The page cache would give way.
+        return limit - usage[b"anon"] - usage[b"shmem"]  # The page cache can be reclaimed.
     except (OSError, ValueError, KeyError):  # Without a limit, the file says "max".
         return float("inf")
 

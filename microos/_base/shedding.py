@@ -268,7 +268,7 @@ class LoadShedder:
         if self._slow_streak < SLOW_STREAK:
             return False
         if self.running:
-            return now < self._ended + 2 * budget  # That request may never end.
+            return now < self._ended + 2 * budget  # Don't wait forever for a stuck request.
         # What a request has set in motion outlives its timeout, so let that drain first.
         return now < self._timed_out_at + SLOW_SHARE * budget
 
@@ -289,6 +289,7 @@ class LoadShedder:
         if self._is_timing_out() and last.longest > LATE_SHARE * budget:
             return True  # Timeouts keep the backlog from growing, so the test below would miss it.
 
+        # The backlog that this request met includes those that ended before we saw it.
         served_meanwhile = self._rate * waited
         is_growing = self.running + served_meanwhile > last.backlog + 1
         limit = self._rate * max(budget, 2 * self._usual)
@@ -311,7 +312,10 @@ class LoadShedder:
         self._overload = _Overload(now)
 
     def _look_for_queue(self) -> None:
-        """Estimate the queueing delay (0 without a queue) and the rate at which it drains."""
+        """Estimate the queueing delay (0 without a queue) and the rate at which it drains.
+
+        Also note whether this is a ramp: a steady rise in latency that comes from growing traffic.
+        """
         self._delay = 0.0
         recent = self._rounds[-2:]
         latency = min(each.latency for each in recent)
@@ -320,6 +324,7 @@ class LoadShedder:
         self._delay = latency - self._usual
         if self._has_grown_for_long():
             # Requests that share a commit end together, so only many rounds show the real rate.
+            # The oldest two are left out, because they may be from before the queue.
             self._rate = _throughput(self._rounds[2:])
             self._is_ramp = True
             return
@@ -328,8 +333,8 @@ class LoadShedder:
         if self._is_ramp:
             self._rate = max(self._rate, _throughput(recent))
         elif latency <= self._budget:
-            # When a dependency slows down, responses pause and the backlog grows, although nothing
-            # queues. By the rate from before that pause, the backlog is still harmless.
+            # Assume the best rate of any round. When a dependency slows down, responses pause and
+            # the backlog grows although nothing queues, so the latest rate would make us shed.
             self._rate = max(self._rate, *(_throughput([each]) for each in self._rounds))
 
     def _has_grown_for_long(self) -> bool:
@@ -351,17 +356,17 @@ class LoadShedder:
         """Return whether the latency is rising steadily because the traffic has grown."""
         latencies = [each.latency for each in self._rounds[-4:]]
         is_steady = len(latencies) == 4 and self._rises(latencies)
-        is_even = all(each.longest < 1.3 * each.latency for each in recent)
+        are_equally_slow = all(each.longest < 1.3 * each.latency for each in recent)
         # The first responses from a dependency that has slowed down also get later, but are few.
         is_busy = _throughput(recent) > self._proven_throughput
-        return is_steady and is_even and is_busy
+        return is_steady and are_equally_slow and is_busy
 
     def _has_queued(self, recent: Sequence[_Round], latency: float) -> bool:
         """Return whether the recent requests were slow because they waited for each other."""
         if latency <= 2 * self._usual:
             return False
         if any(each.late and each.finished < each.count for each in recent):
-            return True
+            return True  # Some seem to have timed out.
         # A latency that has settled at a higher level is no reason to refuse a burst.
         is_rising = latency > 1.1 * min(each.latency for each in self._rounds)
         # In a queue, the requests ahead leave first. Long polls are slow without that movement.
@@ -369,8 +374,9 @@ class LoadShedder:
         return has_line_moved and (is_rising or latency > LATE_SHARE * self._budget)
 
     def _learn_usual(self, last: _Round) -> None:
-        """Follow a falling latency quickly, but a rising one slowly, since that may be a queue."""
-        # A few requests get overtaken in any long queue, for example because they had to retry.
+        """Update the usual latency: down quickly, but up slowly, since a rise may be a queue."""
+        # Long polls are slow without a queue, so adopt their latency at once. They must exceed a
+        # tenth of a round, because in any long queue, a few retried requests look like them.
         has_long_polls = any(10 * each.long_polls > each.count for each in self._rounds[-2:])
         if not self._usual or has_long_polls:
             weight = 1.0
@@ -392,18 +398,18 @@ class LoadShedder:
         is_over = is_idle or now > overload.calm_since + self._budget
         # Lift a very low limit now and then, since it yields too few responses to correct itself.
         is_very_low = self._rate * self._accepted_wait(self._budget) <= 2 * ROUND_REQUESTS
-        is_due = is_very_low and now > overload.start + MEMORY * self._budget
-        if is_due and not self._usual:
+        should_probe = is_very_low and now > overload.start + MEMORY * self._budget
+        if should_probe and not self._usual:
             self._start_over(now)  # We have never seen the endpoint's usual latency.
-        if is_over or is_due:
+        if is_over or should_probe:
             self._overload = None  # The evidence stays, until the next round replaces it.
             return False
         limit = self._rate * (self._usual + self._accepted_wait(budget + waited))
         if self.running < max(limit - self._rate * waited, LIMIT_MIN):
             overload.calm_since = min(overload.calm_since, now)
             return False
-        # With a short backlog, the wait was probably on the caller's side. If that prolonged the
-        # shedding, a caller that always lags would never get through again.
+        # Only a long backlog prolongs the overload. With a short one, the wait was probably on the
+        # caller's side, and a caller that always lags would never get through again.
         if self.running >= limit / 2:
             overload.calm_since = inf
         return True
@@ -413,7 +419,7 @@ class LoadShedder:
 
     def _adjust_limit(self, overload: _Overload, last: _Round) -> None:
         """Update the rate that sets the limit, or lift a limit that is needless or harmful."""
-        # Once requests finish again, those that timed out mustn't hold the limit down.
+        # Use the last three rounds, except earlier ones whose timeouts would hold the limit down.
         recent = [each for each in self._rounds[-3:-1] if each.has_mostly_finished] + [last]
         rate = _drain_rate(recent)
         # Requests that time out also leave the backlog, which makes the rate look too high.
@@ -421,7 +427,7 @@ class LoadShedder:
         if not last.has_mostly_finished:
             return
         if len(recent) < 2 or recent[0].start - recent[0].longest < overload.start:
-            return  # It is too early to see what the limit does.
+            return  # Judge the limit only by several rounds of requests that arrived under it.
 
         wait = max(each.longest for each in recent) - self._usual
         has_drained = wait < self._accepted_wait(self._budget) / 10
@@ -437,17 +443,17 @@ class LoadShedder:
     # Measuring.
 
     def _expire_evidence(self, now: float) -> None:
-        """Forget a queue that nothing has left for long, since it says nothing about the next."""
+        """Forget the measurements if no request has ended for long, since they are out of date."""
         last = self._rounds[-1]
         if not (self.running or last.has_mostly_finished) and now > last.end + 2 * self._budget:
-            self._start_over(now)  # It has hung, so we don't know what it can do now.
+            self._start_over(now)  # The endpoint hung, so its rate says nothing about the present.
         if now <= self._ended + EVIDENCE_LIFETIME * max(self._budget, self._usual):
             return
         self._start_over(now)
         # Nothing cancels a web request that is stuck, for example on a dead connection. If those
         # filled the limit, we would admit no others, and never learn that the route has recovered.
         self.running = 0
-        self._generation += 1
+        self._generation += 1  # If those do end, they won't be subtracted again.
 
     def _start_over(self, now: float) -> None:
         """Drop the limit and the evidence, and only go by the requests that arrive from now on."""
@@ -459,9 +465,10 @@ class LoadShedder:
         self._lateness = 0
 
     def _measure(self, request: Admission, now: float, is_finished: bool) -> None:
+        """Add an ended request to the current round. `is_finished` means that it got a response."""
         self._ended = now
         if request.arrival < self._since:
-            return
+            return  # It is from before `_start_over`.
         current = self._round
         if current is None:
             current = self._round = _Round(now)

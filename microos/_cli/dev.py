@@ -173,7 +173,7 @@ def find_project(start: Path) -> Path:
 def _require_own_project(file: Path, start: Path) -> None:
     """Raise `SettingsError` if the search from `start` has led to another user's project."""
     project = file.parent
-    # Entering someone's directory is a choice, but nobody has chosen what the search finds.
+    # Trust the owner of `start`, which the user chose to enter, but not one of a directory above.
     for entry in (project, file, file.resolve()):
         owner = entry.lstat().st_uid
         if owner != start.stat().st_uid and is_foreign(entry):

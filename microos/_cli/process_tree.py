@@ -126,4 +126,4 @@ def guarded_tree(descriptor: int) -> Iterator[ProcessTree]:
                 guard.stdin.write(line.encode())
 
         yield ProcessTree({}, tell_guard)
-        guard.kill()
+        guard.kill()  # After an exception, the guard instead terminates the tree.

@@ -182,6 +182,7 @@ def _constant(value: Any) -> Schema:
 
 
 def _of_type(name: str, schema: Schema) -> Schema:
+    """Return a schema's alternative for the JSON type `name`, with its type on the wire."""
     if name == "null":
         return _constant(None)
     alternative = schema | {"type": name}

@@ -169,6 +169,7 @@ class _ContractPair:
         self._new_definitions = SchemaDefinitions(new.definitions, budget)
 
     def _comparison(self, flow: _Flow) -> SchemaComparison:
+        """Return a comparison of schemas for one direction in which values travel."""
         writer, reader = self._old_definitions, self._new_definitions
         if flow.writer == "new":
             writer, reader = reader, writer
@@ -227,6 +228,7 @@ class _ContractPair:
             yield from self._values(subject, root, old.takes, new.takes, from_old, from_new)
 
     def _results(self, subject: str, old: DescribedFunction, new: DescribedFunction) -> _Changes:
+        """Compare two versions of a result. HTTP callers get it rendered, and a task stores it."""
         root = "result" if old.yields is None else "result[]"
         results = old.result, new.result
         if isinstance(old, DescribedEndpoint) and isinstance(new, DescribedEndpoint):
@@ -295,7 +297,7 @@ class _ContractPair:
         """Check that the old instances can read what the new ones publish."""
         harmless: frozenset[MismatchKind] = _NEW_OUTPUTS.harmless | {"defaulted", "default"}
         flow = _NEW_OUTPUTS._replace(affects=INSTANCES, harmless=harmless)
-        unchanged = _ContractPair(self._old, self._old, self._budget)
+        old_with_old = _ContractPair(self._old, self._old, self._budget)
         for subscription in self._old.subscriptions.values():
             self._budget.spend(1 + len(subscription.topics))
             if not matches_any(subscription.topics, topic):
@@ -303,7 +305,7 @@ class _ContractPair:
             reader = subject, "value", subscription.value
             existing: set[ContractChange] = set()  # What didn't fit before is not a change.
             if topic in self._old.events:
-                existing.update(unchanged._values(*reader, self._old.events[topic].value, flow))
+                existing.update(old_with_old._values(*reader, self._old.events[topic].value, flow))
             for change in self._values(*reader, self._new.events[topic].value, flow):
                 if change not in existing:
                     yield change
@@ -331,8 +333,10 @@ class _ContractPair:
 
 
 def _judge(subject: str, root: str, mismatch: SchemaMismatch, flow: _Flow) -> ContractChange:
+    """Decide whether a mismatch is breaking for the values that travel in one direction."""
     verdict: Verdict
-    # A caller can't avoid sending a field of its model, so it never gets to opt in.
+    # A mismatch is compatible if it only arises once a caller opts in by using the change. But a
+    # model always sends its declared fields, unlike extra ones (`*`), so a forbidden one breaks.
     is_unavoidable = mismatch.kind == "forbidden" and not mismatch.path.endswith("*")
     if flow.is_opt_in and not is_unavoidable:
         verdict = "compatible"
@@ -484,6 +488,7 @@ def _harm_of_option(option: str, old: Any, new: Any) -> str:
 
 
 def _tightens_limit(option: str, old: DescribedEndpoint, new: DescribedEndpoint) -> bool:
+    """Return whether a rate limit may reject more calls, given that `option` has changed."""
     if new.rate is None:
         return False
     if old.rate is None:
@@ -491,9 +496,9 @@ def _tightens_limit(option: str, old: DescribedEndpoint, new: DescribedEndpoint)
     is_tighter = {
         "rate": new.rate < old.rate,
         "burst": (new.burst or 1) < (old.burst or 1),
-        "shared": new.shared,
-        "wait": old.wait,
-        "rate_key": old.rate_key is not None,
+        "shared": new.shared,  # The rate now covers all instances together.
+        "wait": old.wait,  # Excess calls used to be delayed.
+        "rate_key": old.rate_key is not None,  # Calls with separate limits may now share one.
     }
     return is_tighter.get(option, False)
 
@@ -533,6 +538,7 @@ def _take_renamed(
 def _delivery(
     subject: str, old: DescribedSubscription, new: DescribedSubscription, senders: Parties
 ) -> _Changes:
+    """Compare what decides which messages a subscription gets: topics, durability and group."""
     for topic in sorted(set(old.topics) - set(new.topics)):
         # A removed `**` always counts, because `matches_any` would think that `*` covers it.
         if "**" in topic or not matches_any(new.topics, topic):

@@ -55,6 +55,7 @@ class _ClientWriter:
         self._models = GeneratedModels([*_used_schemas(contract)], contract.definitions, module)
 
     def statements(self) -> Iterator[str]:
+        """Yield the client's source: its imports, models, errors, stubs and events."""
         contract = self._contract
         yield literal(f"A client for the service {contract.service}.")
         yield IMPORTS
@@ -79,6 +80,7 @@ class _ClientWriter:
         yield self._declarations(event_types)
 
     def _error(self, name: str) -> Iterator[str]:
+        """Yield the lines of an error's class, whose constructor takes its fields as keywords."""
         error = self._contract.errors[name]
         class_name = self._error_names[name]
         header = [self._error_names.get(base, base) for base in error.bases]
@@ -102,7 +104,8 @@ class _ClientWriter:
             keyword = f"{field}: {self._models.annotation(schema)}"
             if default := self._models.default(schema):
                 keyword += f" = {default}"
-                # An older instance doesn't send the field, and `__init__` doesn't run for it.
+                # Make the default a class attribute too, unless that shadows a name that we use. An
+                # older instance doesn't send the field, and a received error skips `__init__`.
                 if field not in USED_NAMES:
                     yield f"    {keyword}"
             keywords.append(keyword)
@@ -187,7 +190,7 @@ def _used_schemas(contract: ServiceContract) -> Iterator[Schema]:
 
 def _with_tidy_imports(module: ast.Module) -> str:
     """Return the source of a module, with only the imports that it uses, merged and sorted."""
-    used = {"annotations"}
+    used = {"annotations"}  # This keeps the import from `__future__`.
     for node in ast.walk(module):
         match node:
             case ast.Name(name, ast.Load()):
@@ -201,7 +204,7 @@ def _with_tidy_imports(module: ast.Module) -> str:
     for statement in imports:
         statement.names = [each for each in statement.names if (each.asname or each.name) in used]
 
-    # isort gets nothing else, because it obeys directives even within strings.
+    # isort gets only the imports, because it obeys directives even within strings.
     needed = _source_of([each for each in imports if each.names])
     tidy = isort.code(needed, profile="black", known_third_party=["microos"])
     return "\n".join([_source_of([docstring]), tidy, _source_of(definitions)])

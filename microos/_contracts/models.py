@@ -149,6 +149,7 @@ class GeneratedModels:
         return outline
 
     def _unconstrained_outline(self, schema: Schema) -> Schema:
+        """Return the outline of a schema's type, without constraints such as a minimum."""
         match kind := _kind_of(schema):
             case "reference":
                 return self._hole(lambda: self._names[_referred(schema)])
@@ -208,6 +209,7 @@ class GeneratedModels:
     # Finishing what the library wrote.
 
     def _finish_class(self, name: str, written: ast.ClassDef) -> str:
+        """Return the source of a class from the library, with what its outline left out."""
         schema = self._definitions[name]
         written.name = self._names[name]
         if "enum" in schema:
@@ -222,6 +224,7 @@ class GeneratedModels:
         return ast.unparse(written)
 
     def _finish_model(self, model: Schema, written: ast.ClassDef) -> None:
+        """Add the defaults, aliases and descriptions to the fields that the library has written."""
         has_alias = False
         has_unknown_default = False
         never_none = []
@@ -233,6 +236,7 @@ class GeneratedModels:
                 is_tag = _kind_of(schema) == "literal" and len(_values(schema)) == 1
                 default = literal(_values(schema)[0]) if is_tag else None
             elif (default := self.default(schema)) is None:
+                # Only the provider can compute this default. None stands for it, and isn't sent.
                 has_unknown_default = True
                 default = "None"
                 if not self._accepts_none(schema):
@@ -266,6 +270,7 @@ class GeneratedModels:
         without_classes = {name: aliases.get(name, {}) for name in self._definitions}
         needs = {name: reachable(each, without_classes) for name, each in aliases.items()}
         statements = []
+        # `needs` is transitive, so outside a cycle, an alias has more than any that it uses.
         for name in sorted(aliases, key=lambda name: len({name, *needs[name]})):
             alias = self._names[name]
             value = self.annotation(aliases[name])
@@ -314,6 +319,7 @@ class GeneratedModels:
         return literal(value) if type(value) in _PLAIN_CLASSES.get(kind, ()) else None
 
     def _array_value(self, schema: Schema, values: list[Any]) -> str | None:
+        """Return the source of a list or a set, or None if an item can't be written as source."""
         item_schema = schema.get("items")
         items = [
             self._value(item_schema if isinstance(item_schema, dict) else {}, each)
@@ -389,6 +395,7 @@ def _tuple(items: list[Schema]) -> Schema:
 
 
 def _enum_outline(schema: Schema) -> Schema:
+    """Outline an enum with safe member names, and dummy values that `_finish_class` replaces."""
     values = schema["enum"]
     given_names = schema.get("x-enum-varnames", [])
     if len(given_names) != len(values):

@@ -153,6 +153,7 @@ class SchemaComparison:
     # The graph.
 
     def _build(self, sent: Schema, accepted: Schema) -> _Condition:
+        """Build the graph of conditions and return its root. `_all_fit` adds to `_pending`."""
         root = self._all_fit(sent, accepted)
         while self._pending:
             condition, sent, accepted = self._pending.pop()
@@ -216,6 +217,10 @@ class SchemaComparison:
         return self._pairs[key]
 
     def _spread_grades(self) -> None:
+        """Grade each condition by its worst mismatch or part, but a choice by its best part.
+
+        A higher grade is worse, from `_FITS` to `_FAILS`.
+        """
         worsened = [
             (condition, self._grade(mismatch.kind))
             for condition in self._conditions
@@ -284,37 +289,41 @@ class SchemaComparison:
                 )
 
     def _compare_items(self, sent: Schema, accepted: Schema) -> _Findings:
+        """Compare two arrays by position. `_item` is False where an array has no item."""
         positions = max(len(sent.get("prefixItems", ())), len(accepted.get("prefixItems", ())))
         # The last index stands for all of the remaining items.
         for index in range(positions + 1):
             path = f"[{index}]" if index < positions else "[]"
-            ours, theirs = _item(sent, index), _item(accepted, index)
-            if ours is not False and theirs is not False:
-                yield _Nested(path, ours, theirs)
+            written, readable = _item(sent, index), _item(accepted, index)
+            if written is not False and readable is not False:
+                yield _Nested(path, written, readable)
                 if index >= sent.get("minItems", 0) and not self._sends_defaults:
-                    yield from self.compare_defaults(path, ours, theirs)
-            elif ours is not False:
+                    yield from self.compare_defaults(path, written, readable)
+            elif written is not False:
                 yield SchemaMismatch("forbidden" if "items" in accepted else "ignored", path)
-            elif theirs is not False and index < positions:
+            elif readable is not False and index < positions:
                 yield SchemaMismatch("defaulted", path)
 
     def _compare_fields(self, sent: Schema, accepted: Schema) -> _Findings:
-        ours = sent.get("properties", {})
-        theirs = accepted.get("properties", {})
+        """Compare two objects by field. A schema of False means that a side has no such field."""
+        sent_fields = sent.get("properties", {})
+        accepted_fields = accepted.get("properties", {})
         required = set(accepted.get("required", ()))
         always_sent = set(sent.get("required", ()))
         if self._sends_defaults:
-            always_sent.update(name for name in ours if self._has_valid_default(ours[name]))
+            always_sent.update(
+                name for name in sent_fields if self._has_valid_default(sent_fields[name])
+            )
 
-        for name in sorted({*ours, *theirs, *required}):
+        for name in sorted({*sent_fields, *accepted_fields, *required}):
             path = f".{name}"
-            written = ours.get(name, _other_entries(sent))
-            readable = theirs.get(name, _other_entries(accepted))
+            written = sent_fields.get(name, _other_entries(sent))
+            readable = accepted_fields.get(name, _other_entries(accepted))
             if name in required and name not in always_sent:
-                yield SchemaMismatch("omitted" if name in ours else "missing", path)
-            elif name not in ours:
+                yield SchemaMismatch("omitted" if name in sent_fields else "missing", path)
+            elif name not in sent_fields:
                 yield SchemaMismatch("defaulted", path)
-            elif name not in theirs and ("properties" in accepted or readable is False):
+            elif name not in accepted_fields and ("properties" in accepted or readable is False):
                 yield SchemaMismatch(_fate_of_unknown_field(accepted), path)
             elif name not in always_sent:
                 yield from self.compare_defaults(path, written, readable)
@@ -322,7 +331,7 @@ class SchemaComparison:
                 yield _Nested(path, written, readable)
 
     def _has_valid_default(self, schema: Any) -> bool:
-        """Return whether a field has a default, other than the one in `name: str = None`."""
+        """Return whether a field has a default. None only counts if the field's type allows it."""
         if _default(schema) is not None:
             return _default(schema) is not msgspec.NODEFAULT
         return any(
@@ -340,10 +349,11 @@ class SchemaComparison:
         if msgspec.NODEFAULT not in defaults:
             if not self._is_same_value(defaults[0], defaults[1], sent):
                 yield SchemaMismatch("default", path, *words)
-        elif defaults[0] is not defaults[1]:
+        elif defaults[0] is not defaults[1]:  # Only one of them has a fixed default.
             yield SchemaMismatch("unknown", path, *words)
 
     def _is_same_value(self, ours: Any, theirs: Any, schema: Any) -> bool:
+        """Return whether two defaults mean the same, even if their JSON differs."""
         pending = [(ours, theirs, schema)]
         while pending:
             ours, theirs, schema = pending.pop()
@@ -410,7 +420,7 @@ def _may_fit(sent: Schema, accepted: Schema) -> bool:
     """Return whether the types and the constraints fit, without looking at nested schemas."""
     types = sent["type"], accepted["type"]
     if accepted["type"] == "any" or "constrained" in types:
-        return True
+        return True  # `_compare_constrained` judges the latter.
     if sent["type"] != accepted["type"] and types != ("integer", "number"):
         return False
     if "const" not in sent and not _textual_constraints(accepted) <= _textual_constraints(sent):
@@ -450,6 +460,7 @@ def _digits(decimal: Schema) -> tuple[float, float, float]:
 
 
 def _fits_range(sent: Schema, accepted: Schema) -> bool:
+    """Return whether every number that may be sent meets the reader's bounds and `multipleOf`."""
     if "const" in sent and sent["type"] in ("integer", "number"):
         sent = sent | dict.fromkeys(("minimum", "maximum", "multipleOf"), sent["const"])
     if accepted.get("multipleOf"):
@@ -489,6 +500,7 @@ def _other_entries(schema: Schema) -> Any:
 
 
 def _compare_other_entries(sent: Schema, accepted: Schema) -> _Findings:
+    """Compare the keys and values of entries that aren't declared fields. False means none."""
     if _other_entries(accepted) is not False:
         yield _Nested("{key}", _keys(sent), _keys(accepted))
     if _other_entries(sent) is False:

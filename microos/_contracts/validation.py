@@ -219,6 +219,7 @@ def _check_function(contract: ServiceContract, name: str, function: DescribedFun
 
 
 def _schemas_in(contract: ServiceContract) -> Iterator[tuple[str, Schema]]:
+    """Yield each schema with its place, which for an error is the first function to raise it."""
     unvisited_errors = dict(contract.errors)
     for name, function in contract.functions():
         place = f"{contract.service}.{name}"
@@ -295,6 +296,7 @@ class _SchemaChecker:
             )
 
     def _check_pattern(self, place: str, pattern: str) -> None:
+        """Raise `ValueError` if a pattern is invalid, or all so far take too long to compile."""
         if pattern in self._patterns:
             return
         self._patterns.add(pattern)
@@ -324,6 +326,7 @@ class _SchemaChecker:
 
 
 def _is_pattern(pattern: str) -> bool:
+    """Return whether Python or pydantic, whose syntax differs, accepts a regular expression."""
     with suppress(re.error, OverflowError, RecursionError):
         return bool(re.compile(pattern))
     try:

@@ -528,7 +528,7 @@ class Endpoint(TypedContract):
         return tuple(arguments)
 
     def reject_unknown_fields(self, body: bytes, values: tuple[Any, ...]) -> None:
-        """Raise `RejectedError` if `arguments` has ignored a field to turn `body` into `values`."""
+        """Raise `RejectedError` if decoding `body` to `values` has skipped an unknown field."""
         sent = _split_arguments(body)
         if isinstance(sent, list):
             sent = SentArguments(positional=sent)

@@ -21,6 +21,7 @@ TIME_SHARE = 0.0005
 
 
 async def keep_releasing_free_memory(clock: Clock) -> NoReturn:
+    """Release memory periodically, but spend at most `TIME_SHARE` of the time on it."""
     interval = INTERVAL
     while True:
         await clock.sleep_until(next_second(clock.now() + interval))

@@ -181,6 +181,7 @@ class LargeWriteQueue:
             self._leave(permit)
 
     def _encode_again(self, encode: Callable[[], E], checksum: int) -> E:
+        """Encode a value whose write has waited, and raise if it has changed since the call."""
         encoded = encode()
         if _checksum(encoded) != checksum:
             raise RuntimeError(
@@ -248,7 +249,8 @@ class LargeWriteQueue:
             share = min(permit.size, window // 2)
             if self._admitted and self._admitted_bytes + share > window:
                 return
-            # Callers that are woken together may resume in any order, as they do in trio.
+            # Wait until earlier writes of the same keys have started. Callers that are woken
+            # together may resume in any order, as they do in trio, which would swap their writes.
             keys = set(permit.keys)
             if keys and any(not keys.isdisjoint(other.keys) for other in self._starting):
                 return
@@ -300,7 +302,10 @@ class LargeWriteQueue:
     async def _wait_on(
         self, path: DataPath | None, permit: _Permit, deadline: float | None
     ) -> None:
-        """Wait in an event loop, until `deadline` or else for as long as the queue moves."""
+        """Wait to be admitted, until `deadline` or else for as long as the queue moves.
+
+        This runs in the application's event loop if there is a `path`, and otherwise in the node's.
+        """
         scheduler = self._scheduler if path is None else path.scheduler
         caller = _WaitingCaller(scheduler)
         wake: Callable[[], object]
@@ -313,7 +318,7 @@ class LargeWriteQueue:
             if permit not in self._waiting:  # It was admitted on the way here.
                 permit.wake()
 
-        # Encoding the rest of a burst blocks this loop, so the queue can't move until that is over.
+        # Restart the timeout once this loop is free: encoding the rest of a burst stalls the queue.
         scheduler.call_soon(partial(self._restart_wait, permit))
 
         while not caller.is_woken:

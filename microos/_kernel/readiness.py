@@ -104,7 +104,7 @@ class NodeReadiness:
             callback()
 
     async def expect_state(self) -> None:
-        """Set `state_due`, and log what this node is waiting for if the state is late."""
+        """Wake the waiters on `state_due` even if the state is late, and log a longer delay."""
         with self._clock.timeout_at(self._clock.now() + STATE_EXPECTED_WITHIN):
             await self.has_state.wait()
         self.state_due.set()

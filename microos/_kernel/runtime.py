@@ -144,6 +144,7 @@ def system(
 
 
 def _network(data_dir: Path | None, observe: Callable[[str, object], None]) -> Network:
+    """Return the real network, if possible with one loopback for the directory's containers."""
     if data_dir is None or not is_own_data_dir(data_dir) or not has_network_namespaces():
         return SystemNetwork()
 

@@ -593,7 +593,7 @@ class Authorizer:
         self.check(f"{operation}/{name}", who.source, who.identity, token_error=who.token_error)
 
     def protect_internal(self, operation: str, name: str) -> None:
-        """Raise `UnauthorizedError` if an account, unless an administrator, uses an internal name.
+        """Raise `UnauthorizedError` if a non-administrator's admin operation has an internal name.
 
         No rule covers these names, so the right to one lock would otherwise extend to all of ours.
         """

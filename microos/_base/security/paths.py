@@ -53,7 +53,7 @@ def _check_route(path: Path) -> str:
         target = Path(os.path.realpath(path))
         if not _is_world_writable(target.stat()) or _is_in_open_volume(target):
             return ""
-        # The route is trusted by now, and so is whoever a private directory on it lets in.
+        # A world-writable target is safe below a directory that other users can't enter.
         if not all(parent.stat().st_mode & stat.S_IXOTH for parent in target.parents):
             return ""
         # In a directory, each entry's owner shows who has made it. A file keeps no such trace.

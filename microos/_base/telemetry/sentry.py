@@ -39,6 +39,8 @@ def _sdk() -> Any:
 
 @cache
 def _filter_events(sdk: Any) -> None:
+    """Make the SDK drop the logged copies of our reports, and our frames' local variables."""
+
     def process(event: Any, hint: Mapping[str, Any]) -> Any:
         message = getattr(hint.get("log_record"), "msg", None)
         if getattr(message, "text", None) in REPORTED_EVENTS:
@@ -52,7 +54,7 @@ def _filter_events(sdk: Any) -> None:
 
 
 def _remove_our_variables(event: Any) -> None:
-    """Our frames hold access tokens, and encoded arguments in which a `SecretStr` is readable."""
+    """Strip the locals of microos's frames, which hold access tokens and unmasked secrets."""
     for section in ("exception", "threads"):
         for entry in event.get(section, {}).get("values", ()):
             stack = entry.get("stacktrace") or {}

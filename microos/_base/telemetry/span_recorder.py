@@ -873,6 +873,7 @@ def _portable(span: RecordedSpan) -> PortableSpan:
         _context_token=None,
         _external_token=None,
     )
+    # Omit each one's first field, `trace.recorder` and `span.trace`, which stay in this process.
     return msgspec.structs.astuple(trace)[1:], msgspec.structs.astuple(span)[1:]
 
 
@@ -1004,7 +1005,11 @@ def headers() -> dict[str, str]:
 
 
 def request_headers(own: Mapping[str, str]) -> dict[str, str]:
-    """Like `headers`, but don't let a split entry displace the baggage that a request has."""
+    """Return the trace headers for a routed HTTP request that already has the headers `own`.
+
+    If our baggage is only the routing entry `microos.split`, the request keeps its own baggage too.
+    """
+    # `trace/_otel.py` skips the span that this header names, because our call records the request.
     replaced_traceparent.set(own.get("traceparent", ""))
     sent = headers()
     entry = split_entry_of(sent.get("baggage", ""))

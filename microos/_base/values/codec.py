@@ -166,6 +166,7 @@ class Codec(Generic[T]):
         return definitions.adopt(*self._own_schema(mode))
 
     def _own_schema(self, mode: SchemaMode) -> tuple[Schema, dict[str, Schema]]:
+        """Return this type's JSON Schema and the definitions that it refers to, cached by mode."""
         if mode in self._schemas:
             return self._schemas[mode]
         if self._pydantic is not None:
@@ -276,7 +277,7 @@ class Codec(Generic[T]):
         return _RoundTrip(data, decoded)
 
     def _is_valid_as_written(self, data: bytes, format: Format) -> bool:
-        """Try to validate models without the work of restoring their unset fields."""
+        """Return True if a quick check proves encoded models valid, which saves decoding them."""
         if self._pydantic is None or self._may_change or not has_only_unset_tags(data):
             return False
         try:
@@ -415,7 +416,11 @@ class Codec(Generic[T]):
         return value
 
     def has_dropped(self, data: Any, decoded: T) -> bool:
-        """Return whether some MessagePack seems to have fields that its decoded value lacks."""
+        """Return whether decoding the MessagePack `data` to `decoded` seems to have lost fields.
+
+        This tells an old worker that a task comes from newer code. Decoders skip unknown fields
+        silently, so we encode the value again and compare.
+        """
         if self.is_primitive or self.hint is Any:
             return False
         try:
@@ -440,6 +445,7 @@ class Codec(Generic[T]):
 
 
 def _has_more_fields(sent: Any, kept: Any) -> bool:
+    """Return whether `sent` uses a field, at any depth, that is missing from `kept`."""
     if type(sent) is list and type(kept) is list:  # An array-like Struct grows at its end.
         return len(sent) > len(kept) or any(map(_has_more_fields, sent, kept))
     if type(sent) is not dict or type(kept) is not dict:

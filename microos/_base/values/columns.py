@@ -77,6 +77,7 @@ class ColumnWriter(ValueWriter):
         return list(map(next, map(written.__getitem__, classes)))
 
     def _of_one_class(self, column: Column, declared: Shape) -> Column | None:
+        """Write values that all have the same class, with the method for their kind."""
         cls = type(column[0])
         if declared.kind == "scalar":
             return self._scalars(column, declared)
@@ -125,7 +126,7 @@ class ColumnWriter(ValueWriter):
     def _dicts(self, column: Column, shape: Shape) -> Column | None:
         keys = _flatten(column)
         if not set(map(type, keys)) <= {str} or PREFIX in "".join(keys):
-            return None
+            return None  # A dict with such keys may have to be wrapped in a tag.
         items = _flatten(map(dict.values, column))
         written = self.write_all(items, shape.parts[1])
         if written is items or not items:
@@ -144,6 +145,7 @@ class ColumnWriter(ValueWriter):
         return _rows(written)
 
     def _records(self, records: Column, shape: Shape) -> Column | None:
+        """Write each field of some records as a column, and reassemble those into a row each."""
         fields = shape.sent_fields
         if not fields or shape.is_root_model or WHOLE_MODEL in shape.fields_with_serializers:
             return None
@@ -157,15 +159,15 @@ class ColumnWriter(ValueWriter):
         if any(msgspec.UnsetType in each for each in classes.values()):
             return None
 
-        dumps = []
+        serialized = []
         if shape.fields_with_serializers:
-            dumps = [self._run_serializers(record, shape) for record in records]
-            if any(dump.keys() != dumps[0].keys() for dump in dumps):
+            serialized = [self._run_serializers(record, shape) for record in records]
+            if any(dump.keys() != serialized[0].keys() for dump in serialized):
                 return None
         written = {}
         for name, key, field_shape, _ in fields:
-            if dumps and name in dumps[0]:
-                written[key] = [dump[name] for dump in dumps]
+            if serialized and name in serialized[0]:
+                written[key] = [dump[name] for dump in serialized]
             else:
                 written[key] = self._column(columns[key], classes[key], field_shape)
 
@@ -180,6 +182,7 @@ class ColumnWriter(ValueWriter):
     def _lay_out_models(
         self, models: Column, written: dict[str, Column], unset_tags: Column, shape: Shape
     ) -> Column:
+        """Turn the written columns into a map per model, with its extra fields and `UNSET` tag."""
         if shape.cls.model_config.get("extra") != "allow":
             return _rows({**written, UNSET: unset_tags})
         rows = _dict_rows(written)
@@ -198,7 +201,11 @@ def _lay_out_structs(written: dict[str, Column], count: int, shape: Shape) -> Co
 
 
 def _unset_tags(models: Column, shape: Shape, columns: dict[str, Column]) -> Column:
-    """Return the content of each model's `UNSET` tag, or `msgspec.UNSET` if it needs none."""
+    """Return the content of each model's `UNSET` tag, or `msgspec.UNSET` if it needs none.
+
+    Our tag maps each field that was never set to whether it still has its default. `msgspec.UNSET`
+    is unrelated: it makes msgspec leave an entry out.
+    """
     absent: Any = msgspec.UNSET
     fields_sets = list(map(_fields_set_of, models))
     always_set = set(fields_sets[0]).intersection(*fields_sets)
@@ -264,6 +271,7 @@ def is_unchanged(before: Column, after: Column, declared: Shape) -> bool:
 
 
 def _is_class_unchanged(before: Column, after: Column, shape: Shape) -> bool:
+    """Like `is_unchanged`, for columns whose values all have the same class."""
     cls = type(before[0])
     if cls is datetime:
         # This is faster than `==`. The text alone won't do, because it rounds odd offsets.

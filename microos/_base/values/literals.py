@@ -30,6 +30,7 @@ def encode_literal(value: Any) -> bytes | None:
 
 
 def _to_plain(value: Any, depth: int) -> Any:
+    """Return a literal with its tuples wrapped in tags, or raise if it needs `ValueWriter`."""
     cls = type(value)
     if cls in _PRIMITIVES:
         return value

@@ -139,6 +139,7 @@ class MsgspecSchemaWriter:
         return {"$ref": REFERENCE_PREFIX + self._names[kind.cls]}
 
     def _define(self, kind: _Record | inspect.EnumType) -> Schema:
+        """Return the schema of a record or an enum, to be stored among the definitions."""
         if isinstance(kind, inspect.EnumType):
             return enum_schema(kind.cls, [member.value for member in kind.cls])
 

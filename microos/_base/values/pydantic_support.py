@@ -321,6 +321,7 @@ class _PydanticSchemaWriter(GenerateJsonSchema):
         sent = super().generate_inner(serializer["return_schema"])
         if validated == sent or "$ref" in repr(validated):
             return sent
+        # Also record the type that the provider validates, so that a change to it shows.
         return sent | {"x-limits": {"validated_as": validated}}
 
     def model_schema(self, schema: Any) -> Schema:

@@ -86,6 +86,7 @@ def map_subschemas(schema: Schema, change: Callable[[Schema], Schema]) -> Schema
         return change(part) if isinstance(part, dict) else part
 
     copy = dict(schema)
+    # Sort, so that `change` sees the parts of two equal schemas in the same order.
     for keyword, content in sorted(schema.items()):
         if keyword in ONE_SCHEMA:
             copy[keyword] = changed_part(content)

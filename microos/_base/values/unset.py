@@ -45,7 +45,7 @@ def validate_models(plain: Any, validate: Callable[[Any], Any], writer: ValueWri
                 raise error from None  # Omitting fields wasn't the problem.
 
         attempt.check([(plain, value)])
-        if not attempt.omitted:
+        if not attempt.omitted:  # `check` has removed the fields that our defaults restored.
             attempt.mark_unset()
             return value
         for map_id, fields in attempt.omitted.items():
@@ -130,7 +130,7 @@ class _ValidationPass:
                 self.check(_match_parts(plain, value, shape, self._writer))
 
     def _check_model(self, model: Any, shape: Shape, unset: Iterable[str], map_id: int) -> None:
-        # Each omitted field has received our own default, which may differ from what was sent.
+        """Keep in `omitted` only the fields of a model whose local default isn't what was sent."""
         omitted = self.omitted.pop(map_id, None)
         if omitted:
             defaults = vars(model) if shape.has_plain_defaults else {}
@@ -141,6 +141,7 @@ class _ValidationPass:
                 if not self._holds(model, shape, key, sent):
                     self.omitted.setdefault(map_id, {})[key] = sent
 
+        # Leave the model to `mark_unset` if pydantic may regard one of its unset fields as set.
         if not shape.has_plain_defaults or not model.__pydantic_fields_set__.isdisjoint(unset):
             self._to_mark.append((model, shape, unset))
 

@@ -478,7 +478,7 @@ def default_tests(shape: Shape) -> list[tuple[str, str, Callable[[Any], bool]]]:
 def _default_test(field: RecordField) -> Callable[[Any], bool]:
     """Return a test of whether the decoder can restore an unset value from the field's default."""
     default = field.info.default
-    if get_origin(field.info.annotation) is Literal:  # The field may be a union discriminator.
+    if get_origin(field.info.annotation) is Literal:  # A union may need it to pick a member.
         return lambda value: value is None and default is None
     if field.info.default_factory is not None:
         return lambda value: isinstance(value, _CONTAINERS) and not value
@@ -637,6 +637,7 @@ def has_post_init(cls: Any) -> bool:
 
 
 def is_equal(before: Any, after: Any) -> bool:
+    """Return whether a value has survived a round trip. If we can't tell, assume that it has."""
     if isinstance(before, _TIMES) and isinstance(after, _TIMES):
         return before.isoformat() == after.isoformat()  # `==` ignores the UTC offset.
     # Objects without an `__eq__` compare by identity, which a copy never has, so we assume that

@@ -206,7 +206,7 @@ class ClusterFinder:
         """Create a cluster without anyone's agreement, unless an existing one turns up."""
         from microos.raft.bootstrap import single_node_cluster
 
-        # This node may have lost its disk, in which case its former peers are dialing it.
+        # Listen first if former peers could be dialing this node, which may have lost its disk.
         settings = self._settings
         has_fixed_port = parse_port_range(settings.bind).first != 0
         may_have_peers = bool(settings.seeds) or (settings.secret is not None and has_fixed_port)

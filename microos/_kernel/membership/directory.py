@@ -93,7 +93,7 @@ class MemberDirectory:
         return [node_id for node_id in self.adverts.with_log() if node_id != self._local.node_id]
 
     def with_log_in_region(self) -> list[NodeId]:
-        """Like `with_log`, but only in this node's region. Empty if its zone names none."""
+        """Return the members with a Raft log in our region, if our zone is `REGION/ZONE`."""
         zone = self._local.settings.ring.zone
         if "/" not in zone:
             return []
@@ -201,6 +201,7 @@ def _are_equal(
     new: Sequence[GossipMember],
     reduce: Callable[[GossipMember], GossipMember],
 ) -> bool:
+    """Return whether two member lists are equal, apart from the details that `reduce` removes."""
     return len(old) == len(new) and all(
         before is after or reduce(before) == reduce(after)
         for before, after in zip(old, new, strict=True)

@@ -41,6 +41,7 @@ class Patience:
 
     @property
     def factor(self) -> float:
+        """How many times slower than ordinary the last two responses were, up to `FACTOR_MAX`."""
         is_recent = self._clock.now() <= self._sampled_at + MEMORY
         # Trust quick responses over gossip, which reports a CPU shortage long after it has ended.
         has_recovered = is_recent and max(self._latencies) < self._ordinary_latency / 4
@@ -57,7 +58,7 @@ class Patience:
             self._latencies = (self._latencies[1], self._sampled_at - sent_at)
 
     def follow_adverts(self, members: tuple[GossipMember, ...], *, is_host_busy: bool) -> None:
-        """Learn from gossip, which also reaches a node that has had no response in time."""
+        """Note whether most members with a log lack CPU. Gossip tells us even if none responds."""
         if members is not self._members:
             self._members = members
             self._cpu_supplies = [

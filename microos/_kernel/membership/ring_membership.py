@@ -259,8 +259,8 @@ class RingMembership:
             if member.node_id in away:
                 advert = self._advert(member)
                 is_running = member.state <= MemberState.SUSPECT and advert is not NO_ADVERT
-                is_staying = is_running and not advert.stage
-                if is_staying or advert.is_last_run:
+                is_staying = is_running and not advert.stage  # Its shutdown hasn't begun.
+                if is_staying or advert.is_last_run:  # The latter will never return.
                     away.remove(member.node_id)
         return len(away) >= majority(len(voters))
 

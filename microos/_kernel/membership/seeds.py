@@ -76,7 +76,7 @@ class SeedResolver:
     async def _wait_for_next_lookup(self, due: float) -> None:
         """Sleep until `due`, but for at most a second while the seeds seem to be down.
 
-        They may return empty at new addresses, and found a second cluster unless we reach them.
+        If they restart elsewhere without data, they create a second cluster unless we reach them.
         """
         with self._clock.timeout_at(due):
             while True:

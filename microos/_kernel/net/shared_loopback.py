@@ -230,7 +230,7 @@ class _AliasedUdp:
                 break  # The socket is empty or closed.
             self._is_alone = False
             source, _, data = datagram.partition(b"\0")
-            with suppress(ValueError):  # A greeting has no address.
+            with suppress(ValueError):  # Without an address, it only announces its sender.
                 datagrams.append((data, parse_address(source.decode())))
         return datagrams
 
@@ -291,8 +291,8 @@ def _send(path: Path, datagram: bytes) -> bool:
 
 def _is_dead(path: Path) -> bool:
     try:
-        # Test with a datagram socket, so that a live listener has no connection to accept. It fails
-        # with another error than ECONNREFUSED, which means that nobody has the socket open.
+        # Only ECONNREFUSED means that nobody has the socket open. Test with a datagram socket, so
+        # that a live listener causes another error instead of getting a connection to accept.
         _connect(path, socket.SOCK_DGRAM).close()
     except OSError as error:
         return error.errno == errno.ECONNREFUSED

@@ -254,6 +254,7 @@ class LmdbWriter:
         return True
 
     def needs_replacing(self) -> bool:
+        """Return whether a file is gone, swapped, cut short or damaged, or the tree is bloated."""
         try:
             statuses = self._stat_files()
         except OSError:
@@ -426,7 +427,7 @@ def _create_zeros(path: str, size: int) -> None:
 
 
 def _map_state(path: str) -> tuple[mmap.mmap, memoryview]:
-    """Map a table's state file, and return its marks and its numbers."""
+    """Map a table's state file. Return all of it, and a view of the 64-bit numbers at its end."""
     descriptor = os.open(path + STATE_SUFFIX, os.O_RDWR | os.O_NOFOLLOW)
     try:
         if os.fstat(descriptor).st_size != STATE_SIZE:

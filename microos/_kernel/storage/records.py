@@ -219,8 +219,8 @@ def intact_records(data: bytes, identity: DirectoryIdentity) -> list[WalRecord |
     """Return a damaged segment's valid records, with None wherever some may be missing."""
     if len(data) < HEADER_SIZE:
         return [None]
-    # If the header is damaged, either its CRC or the rest may have survived. That of a log's first
-    # segment can also be rebuilt.
+    # The salt is the CRC of the header, which may be damaged. Try the stored CRC, then that of the
+    # header's other 60 bytes, and then that of the header that a log's first segment would have.
     for salt in (salt_of(data), crc32(data[:60]), salt_of(encode_header(identity, 1, 0))):
         records = list(_scan(data, salt))
         if any(records):

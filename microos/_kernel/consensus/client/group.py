@@ -436,7 +436,7 @@ class ClientGroup:
         )
 
     async def load_last_known(self, member: NodeId) -> bool:
-        """Load a member's stale copy unless there is a state, and return whether there is now."""
+        """Load a member's stale copy if this node has no state, and return whether it has now."""
         feed = _OpenFeed(member, self._new_receiver(), checked_at=-inf, read_index=Index(0))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._request_feed, feed, FeedRequest(wants_last_known=True))
@@ -451,13 +451,14 @@ class ClientGroup:
         return not self._needs_snapshot
 
     def _may_load_last_known(self, last_chunk: FeedSnapshotChunk) -> bool:
+        """Return whether a downloaded copy is still needed, and wouldn't set this node back."""
         # The quorum may have returned during the transfer. A stream that has opened since then
         # hasn't checked this copy's history, and must not continue from it.
         if not self._needs_snapshot or self.stream.member is not None:
             return False
         if not self._origin.cluster:
             return True
-        # A former member has a position. Only a majority may tell it to go back, or elsewhere.
+        # Only a majority may move a former member to an earlier index, or to another history.
         return (
             last_chunk.cluster == self._origin.cluster
             and last_chunk.epoch == self.state_machines.epoch

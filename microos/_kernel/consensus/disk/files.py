@@ -175,7 +175,7 @@ class NodeFiles:
             raise CorruptionError("the write-ahead log files (wal-*) are missing")
 
     async def _is_sole_voter(self, cluster: InitialCluster) -> bool:
-        """Return whether nothing that is left of a corrupt log's directory suggests another voter.
+        """Return whether this node was the only voter, judging by the remains of its corrupt log.
 
         In doubt, the answer is no. A needless quarantine can still be salvaged, but a needless
         recovery makes healthy voters discard their logs.

@@ -118,7 +118,8 @@ async def salvage_log(disk: Disk, identity: DirectoryIdentity) -> SalvagedLog:
     with wrap_os_errors("the Raft log"):
         names = await disk.names()
         files = await _read_files(disk, prefix="") if damage else {}
-        # An interrupted quarantine has renamed only some of the files.
+        # Add the quarantined files if the log is empty, or if the marker file shows that a
+        # quarantine was interrupted, and has renamed only some of them.
         is_quarantined = QUARANTINE in names or not damage
         number = await last_quarantine(disk) if is_quarantined else 0
         if number:
@@ -130,7 +131,7 @@ async def salvage_log(disk: Disk, identity: DirectoryIdentity) -> SalvagedLog:
         if not number:  # Otherwise, `log-end` describes the log that replaced this one.
             end = await read_log_end(disk, identity)
             last_segment = files.get(segment_name(end.sequence), b"")
-            # No record ends with a zero.
+            # No record ends with a zero, so stripping the zeros leaves what was written.
             salvaged.is_cut_short = bool(damage) and len(last_segment.rstrip(b"\0")) < end.offset
 
         # An interrupted recovery has saved its result, and may have renamed the files that it read.
@@ -152,6 +153,7 @@ async def _read_files(disk: Disk, prefix: str) -> dict[str, bytes]:
 
 
 def _piece_together(files: Mapping[str, bytes], identity: DirectoryIdentity) -> SalvagedLog:
+    """Build a log from the newest intact snapshot in `files`, and the entries up to a gap."""
     salvaged = SalvagedLog(node_id=identity.node_id, log=RaftLog((), None))
     records: list[WalRecord | None] = []
     for name in sorted(name for name in files if name.endswith(SUFFIX)):

@@ -78,6 +78,7 @@ def _state_machines_in(entries: Sequence[RaftEntry], snapshot: Sequence[bytes]) 
 
 
 def _is_old_command(entry: RaftEntry) -> bool:
+    """Return whether 0.4 wrote an entry, which shows in its command's number of fields."""
     if entry.kind != EntryKind.COMMAND:
         return False
     try:
@@ -94,6 +95,7 @@ def _has_old_worker(snapshot: Sequence[bytes]) -> bool:
     if not state:
         return False
     workers, *_ = decode(decode(state, type=list[Raw])[_WORKER_TABLE])
+    # Such a worker has registered its functions without fingerprints.
     return any(
         len(function) <= _FINGERPRINT or not function[_FINGERPRINT]
         for registration, *_ in workers.values()

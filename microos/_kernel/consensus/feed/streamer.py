@@ -191,6 +191,7 @@ class StateStreamer:
         self._streams.cancel()
 
     def _note_routine(self, entry: RoutineEntry) -> None:
+        """Let an entry be streamed late, except to the followers whose sessions wait for it."""
         self._routine.append(entry.index)
         group = self._log.member_group
         if group is None:
@@ -485,7 +486,7 @@ class StateStreamer:
         return self._scan_log(group).due
 
     def _scan_log(self, group: MemberGroup) -> _LogScan:
-        """Find the last applied entries that clients need, eventually and immediately."""
+        """Find the last applied entry that clients need eventually (`due`), and now (`urgent`)."""
         log = group.consensus.raft.log
         applied = group.state_machines.applied
         # This runs for every stream after every commit, so it continues from the previous call.

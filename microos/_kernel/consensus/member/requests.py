@@ -378,7 +378,8 @@ class RaftRequests:
         """Don't repeat the forwarded commands that stand in line behind one that has committed.
 
         The leader would append each repetition too, so a backlog of one second would double the
-        load. A command that has been overtaken was probably lost, and keeps its time.
+        load. A command that was sent earlier was probably lost, so its retry isn't postponed. Nor
+        is one at `-inf`, which has yet to be sent to this leader.
         """
         retry_at = self._clock.now() + self._raft.election_timeout
         for pending in self._admitted:

@@ -240,11 +240,11 @@ class MemberRole(RaftRole):
                 and node_id not in newest.group
             )
             if is_outside_group and not has_quorum:
-                # An ordinary election isn't worth the detour.
+                # Wait out an ordinary election before giving up the log.
                 if waited > 2 * self._local.settings.raft.election_timeout_max:
                     return "observe"
             elif is_copy(group.state_machines, node_id):
-                self._readiness.report_state()
+                self._readiness.report_state()  # The next iteration returns "stay".
 
     async def _wait_until_no_vacancy(self, group: MemberGroup) -> FeedRequest:
         """Poll once per second until the group has no vacancy, and return this node's position."""

@@ -32,6 +32,7 @@ def outside_thread_limit() -> Iterator[None]:
 
 
 def _change_limit(change: int) -> bool:
+    """Resize AnyIO's thread pool if this thread belongs to it, and return whether it does."""
     if "anyio.to_thread" not in sys.modules:
         return False
 
