@@ -355,13 +355,13 @@ class NodeTransport:
             self._telemetry.emit("gossip", diagnostic)
 
     def _may_be_graceful(self, death: MemberDied) -> bool:
-        """Return whether we may only have missed a departure, and others report a real death."""
+        """Return whether a death may be a clean exit that we missed, and so shouldn't be logged."""
         # Nodes that stop together can miss each other's announcements. Any member that stays
         # reports a real death.
         if self.members.health.phase == "draining" and death.refused:
             return True
-        # A release replaces the agent just as the old task processes exit, so they have nobody to
-        # tell. If one crashes during a task, its parent reports the failed attempt.
+        # A deployment replaces the agent just as the old task processes exit, so they have nobody
+        # to tell. If one crashes during a task, its parent reports the failed attempt.
         return any(
             each.node_id == death.node_id and health_of(each).process == "task"
             for each in self.members.all()

@@ -111,7 +111,10 @@ class SendWindow:
                 self._frozen_at = now
 
     def record_answer(self, sent_at: float, now: float, in_flight: int) -> None:
-        """Learn from a write that brought the bytes in flight to `in_flight` when it was sent."""
+        """Update `size` and `time_needed` from the latency of a write that was answered.
+
+        `in_flight` is the number of unanswered bytes just after that write was sent.
+        """
         latency = now - sent_at
         self._answered_at = now
         if sent_at >= self._filled_at:
@@ -122,7 +125,8 @@ class SendWindow:
             return
         self._resize(max(latency, QUICK), in_flight)
         if sent_at >= self._frozen_at:
-            # Everything from before the freeze came back in the usual time, so that is just long.
+            # `record_send` limited the window because it suspected a backlog. No answer since has
+            # confirmed one, so the destination is merely slow, and the limit can go.
             self.size = self._frozen_at = inf
 
         if sent_at >= self._round_began_at:

@@ -320,7 +320,7 @@ class ChildNodes:
 
     def node_for_lazy(self) -> Any:
         """Return the node that stands in for the application's `blocking.lazy` node."""
-        for open_now in deferred_node:
+        for open_now in deferred_node:  # Empty unless the child has started without a node.
             open_now()
         node = self.node or hosting_node.get()  # Lifespan hooks run before `node` is set.
         if node is not None and not self._is_fork:
@@ -350,6 +350,7 @@ class ChildNodes:
 
 
 async def _follow_agent(kernel: Kernel, directory: Path) -> None:
+    """Keep the address of the directory's member as a seed, so as to find a restarted agent."""
     known: list[Address] = []
     live: list[WorkerRegistration] = []
     pacer = ReadPacer(kernel)
@@ -461,7 +462,7 @@ class _TaskProcess:
         return any(each.at_most_once or each.timeout < SHORT_TIMEOUT for each in options)
 
     def _start_without_node(self, services: list[Service], nursery: trio.Nursery) -> None:
-        """Build the handlers that the node would, and have `current_node()` open it."""
+        """Get ready to run tasks without a node, which opens only once a task asks for it."""
 
         def spawn_task(function: Callable[[], Any]) -> bool:
             with suppress(RuntimeError):  # The nursery has closed.
@@ -535,7 +536,7 @@ class _TaskProcess:
         self._functions = {task.endpoint.name: task for task in features.host.tasks()}
         self._is_node_usable = True
         self._opening_ended.set()
-        if deferred_node:
+        if deferred_node:  # `_start_without_node` has added this recorder, and sent `ChildReady`.
             span_recorder.recorders.remove(self._telemetry.recorder)
         else:
             self._parent.send(ChildReady())
@@ -565,13 +566,16 @@ class _TaskProcess:
         self._node_wanted.set()  # This only wakes `_serve`.
 
     async def _forward_telemetry(self) -> None:
-        """Keep a long attempt observable. The parent responds with any change of log levels."""
+        """Send telemetry every second, so that a long attempt is observable before it ends.
+
+        During an attempt, send even an empty report, as the response has any new log levels.
+        """
         while True:
             await trio.sleep_until(next_second(trio.current_time()))
             telemetry = self._telemetry.take()
             if self._is_busy or telemetry.spans:
                 self._parent.send(telemetry)
-            if has_application_metrics():
+            if has_application_metrics():  # Only a node of our own can serve these.
                 self._node_wanted.set()
 
     async def _run_attempt(self, assignment: Assignment) -> None:
@@ -655,6 +659,7 @@ def _substitute_lazy_nodes(application: ChildApplication, node_for_lazy: Callabl
 
 
 def _prepare_imports(application: ChildApplication) -> None:
+    """Set up Django, and restore the worker's paths and `__main__` as `multiprocessing` does."""
     if application.uses_django:
         sys.argv = list(application.preparation["sys_argv"])  # type: ignore[call-overload]
         import_module("django").setup()

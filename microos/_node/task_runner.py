@@ -198,18 +198,19 @@ class _TaskRunner:
 
     async def run_until_replaced(self) -> str:
         """Return once our workers are permanently gone, and the last task has ended."""
-        self._worker.stand_in({})
+        self._worker.stand_in({})  # Take no tasks until we know of a worker.
         await self._follow_workers()
         self._kernel.tasks.spawn(self._worker.run)
         pacer = ReadPacer(self._kernel, STANDINGS_INTERVAL)
         while self._name or not self._worker.is_idle:
             await pacer.pause(self._seen, POLL_INTERVAL)
             await self._follow_workers()
-        # A task that started from here on would only get the grace period.
+        # Stop taking tasks at once, because the shutdown would cut a new one short.
         self._kernel.shutdown.leases.stopping.reach()
         return "outdated"
 
     async def _follow_workers(self) -> None:
+        """Take tasks for the workers that name this runner, and retire once none is left."""
         try:
             others = await self._registry.read()
         except OSError:

@@ -97,6 +97,7 @@ class EventCopier:
         self._is_behind = True
 
     async def _copy_batch(self) -> None:
+        """Fetch the events after our offset, and commit them in parts that each advance it."""
         name = self._peering.name
         offset = self._log.state_machine.copy_offset(name)
         request = encode(EventsRequest(self._peering.topics, offset))
@@ -107,20 +108,20 @@ class EventCopier:
             copies = [(position, self._copy_of(each, position)) for position, each in batch.events]
 
         lost_at = self._clock.wall() if batch.has_gap else offset.lost_at
-        last = CopyOffset(batch.offset.cluster_id, batch.offset.position, lost_at)
+        final = CopyOffset(batch.offset.cluster_id, batch.offset.position, lost_at)
         # A batch that is larger than its topic's quota would never fit. After such a failure, a
         # limit of zero bytes gives each event a command of its own.
         bytes_max = 0 if self._lacks_space else inf
         for part in in_batches(copies, lambda copy: (copy[1],), bytes_max):
             position, _ = part[-1]
-            reached = last if part[-1] is copies[-1] else replace(last, position=position)
+            reached = final if part[-1] is copies[-1] else replace(final, position=position)
             records = tuple([record for _, record in part])
             await self._commit(CopyEvents(name, offset, reached, records))
             offset = reached
-        if offset != last:  # Only other topics have had events.
-            await self._commit(CopyEvents(name, offset, last, ()))
+        if offset != final:  # Only other topics have had events.
+            await self._commit(CopyEvents(name, offset, final, ()))
 
-        self._is_behind = last.position < batch.end
+        self._is_behind = final.position < batch.end
         if not self._is_behind:
             self._complete_at = self._clock.now()
 
@@ -141,7 +142,7 @@ class EventCopier:
             # Handlers detect redeliveries by the ID, and two clusters may well use the same one.
             id=f"{name}/{effective_id(record, position)}",
             time=min(record.time, int(self._clock.wall() * 1e6)),
-            span=record.span[:SPAN_HEADERS_AT],
+            span=record.span[:SPAN_HEADERS_AT],  # Keep the trace's IDs, but drop its baggage.
             cluster=name,
         )
         return encode(copy)

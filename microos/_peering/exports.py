@@ -210,6 +210,7 @@ class Exports:
         return is_covered and self._may_export(topics=[pattern])
 
     async def _read_events(self, peer: Identity, request: EventsRequest) -> EventBatch:
+        """Return the next events to export, leaving out redeliveries and imported copies."""
         # Deny the whole request. If we skipped the topic, the offset would pass its events.
         for pattern in request.topics:
             if not self._is_topic_exported(peer, pattern):
@@ -239,8 +240,9 @@ class Exports:
             raise NoQuorumError("this node hasn't joined its cluster")
         if offset.cluster_id == cluster_id:
             return offset.position
-        # A cluster that was restored from the other one's backup continues its positions, in a
-        # later epoch. Any other cluster has only new events.
+        # The offset is from a cluster that we have replaced. If we were restored from its backup,
+        # we continue its positions in a later epoch (a position's high bits), so it is still valid.
+        # Otherwise, all of our events are new to the reader.
         is_restored = group.state_machines.epoch > offset.position >> INDEX_BITS
         return offset.position if is_restored else 0
 

@@ -133,6 +133,7 @@ class RemoteCluster:
         raise UncertainError(f"cluster {name!r} didn't respond within {timeout:.3g} s")
 
     def _body_of(self, response: HttpResponse, host: str) -> bytes:
+        """Return a successful response's body, or raise. `UncertainError` means it may have run."""
         name = self._peering.name
         status = response.status
         if response.media_type == MEDIA_TYPE and status == HTTPStatus.OK:

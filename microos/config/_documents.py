@@ -272,6 +272,7 @@ class ClusterDocuments:
     def _require_secrets_kept(
         self, path: str, data: bytes, namespace: str, *, is_secret: bool
     ) -> None:
+        """Raise if writing `data` would replace a secret with plaintext, or change part of one."""
         name, *fields = path.split(".")
         item = self.state_machine.get(namespace, name)
         if item is None or not may_contain_secrets(item.document):

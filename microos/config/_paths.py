@@ -23,7 +23,7 @@ def over_default(namespace: str) -> Namespaces:
 
 def reject_namespace_prefix(path: str) -> None:
     """Raise `LimitError` for `staging:orders.limit`, which only policy rules spell that way."""
-    if ":" in document_name(path).partition("@")[0]:
+    if ":" in document_name(path).partition("@")[0]:  # A node's name after `@` isn't checked.
         namespace, _, rest = path.partition(":")
         raise LimitError(
             f"invalid config path {path!r}: a document's name can't contain a colon; use "

@@ -94,7 +94,8 @@ class _RejectedTopics:
         # The query can't skip a forged row that is filed under another topic than its own.
         others = [row for row in rows if _true_topic(store, row) not in self.errors]
         if not others and len(rows) >= limits.DB_PAGE_MAX:
-            # Such rows fill the page. Give up on that other topic, or nothing would get past them.
+            # Such rows fill the page, and would hide all later ones forever. So from now on, also
+            # skip the topic that they are filed under.
             self.errors[rows[0].topic] = self.errors[_true_topic(store, rows[0])]
         return others
 

@@ -244,6 +244,7 @@ class ApplicationOutbox:
         return query.order_by(columns.topic, columns.position)
 
     def _select_bands(self) -> list[int]:
+        """Return where each task function's range of topics (its band) starts, oldest first."""
         columns = self._table.c
         first = self._task_query(columns.topic, columns.position).limit(1)
         heads = []
@@ -265,7 +266,9 @@ class ApplicationOutbox:
             return connection.execute(query).first() is not None
 
     def _select_with_older(self, rows: Sequence[OutboxRow], topics: range) -> list[OutboxRow]:
+        """Return those of `rows` whose task has an older row in `topics`, apart from `rows`."""
         columns = self._table.c
+        # A row's ID starts with a hash of its task's ID.
         prefixes = {row: row.id[:ID_PREFIX_LENGTH] for row in rows}
         query = sa.select(columns.id, columns.position).where(
             sa.text(IS_TASK),
@@ -279,6 +282,7 @@ class ApplicationOutbox:
         return [row for row in rows if oldest.get(prefixes[row], row.position) < row.position]
 
     def _select_tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
+        """Return up to `count` task rows that fit into `size` bytes. The first always fits."""
         columns = self._table.c
         in_range = columns.topic.between(topics.start, topics.stop - 1)
         lengths = self._task_query(columns.position, sa.func.length(columns.record))

@@ -134,6 +134,7 @@ class _OutboxSection(NamedTuple):
 
 
 def _sections(band: int, now: float) -> list[_OutboxSection]:
+    """Return a band's sections, most urgent first. `_OutboxSection` explains the limits."""
     not_due = _delayed_offset(now) + 1
     return [
         # Postponed rows whose wait is over.
@@ -220,7 +221,7 @@ class TaskRelay:
             is_outage = isinstance(error, NoQuorumError | UncertainError)
             for band in bands:
                 self._pause(band)
-                if not is_outage:  # That has findings of its own, which end with it.
+                if not is_outage:  # `microos doctor` already reports an outage while it lasts.
                     self._report(band, str(error))
 
     def _pause(self, band: int) -> None:
@@ -337,6 +338,7 @@ class TaskRelay:
             else:
                 tasks[row] = task
         if ages_of_denied:
+            # Back off: the longer the rows have waited, the later we ask the policy again.
             await self._postpone(band, list(ages_of_denied), min(ages_of_denied.values()) / 4)
         return tasks
 

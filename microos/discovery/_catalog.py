@@ -159,10 +159,10 @@ class ServiceCatalog:
         self._kernel.members.announce(data, is_serving=is_serving)
 
     async def withhold_without_state(self) -> None:
-        """Withdraw this node's services for as long as its state is overdue.
+        """Withdraw this node's services if the replicated state is late, until it arrives.
 
-        They are announced while the node joins, and `ServiceHost` holds their first calls.
-        Otherwise, its peers wouldn't know them yet when `open` returns.
+        A joining node announces them before it has that state, so that its peers know them when
+        `open` returns. `ServiceHost` makes their calls wait meanwhile, which must not last long.
         """
         readiness = self._kernel.readiness
         await readiness.state_due.wait()

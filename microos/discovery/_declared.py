@@ -68,6 +68,7 @@ class DeclaredInstance:
                 await clock.sleep_until(clock.now() + RETRY_DELAY)
 
     def _is_up_to_date(self) -> bool:
+        """Return whether the registry already reflects our declaration, or its withdrawal."""
         current = self._registry.registrations.get(self._request.key)
         if current is None or self._declarer not in current.declarers:
             return self._is_withdrawn

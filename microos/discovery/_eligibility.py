@@ -142,6 +142,7 @@ class Eligibility:
         return self._under_split(self._own_instance(service), penalty)
 
     def _under_split(self, instance: Instance, penalty: int) -> Standing:
+        """Return an instance's standing: rank `penalty`, or worse if a split gives it no share."""
         split = (self._splits or {}).get(instance.service)
         if split is None:
             return Standing(penalty)

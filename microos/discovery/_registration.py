@@ -108,7 +108,7 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def listed_url(self) -> str:
-        """The URL for callers, who don't check where a name leads and so get the verified address.
+        """The URL for callers, with the verified IP address, as the name could later lead anywhere.
 
         HTTPS needs the name, but there the certificate keeps requests from reaching another server.
         """
@@ -219,7 +219,7 @@ def validate(request: Registration) -> None:
 
 def _check_subscriptions(request: Registration) -> None:
     if request.subscriptions:
-        signing_key(request.secret)
+        signing_key(request.secret)  # This raises if the secret is malformed.
     for each in request.subscriptions:
         check_name("a group name", each.group)
         if each.group.startswith(RESERVED_PREFIXES):

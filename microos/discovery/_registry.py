@@ -153,6 +153,7 @@ class Registry:
         raise UnavailableError(f"can't resolve the host name {registration.address.host!r} in time")
 
     def _without_taken(self, registration: Registration, ips: list[str]) -> list[str]:
+        """Return the IPs that don't clash with another service in Traefik, or raise if all do."""
         is_taken = self.publication.is_taken
         free = [ip for ip in ips if not is_taken(replace(registration, verified_ip=ip))]
         if not free:

@@ -189,6 +189,7 @@ class RegistryStateMachine(TypedStateMachine[Command, bool, _RegistrationsState]
         raise LimitError(f"{problem}; remove some with `microos deregister`", reason="count")
 
     def _drop_declarers(self, command: DropDeclarers, old: Registration, position: int) -> None:
+        """Forget processes that declared an external service, and remove it with the last one."""
         remaining = tuple([each for each in old.declarers if each not in command.declarers])
         if remaining == old.declarers:
             return

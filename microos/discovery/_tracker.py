@@ -144,6 +144,7 @@ class RegistrationTracker:
         return rank_nodes(registration.key, nodes)
 
     def _set_tracked(self, key: RegistrationKey, registration: Registration | None) -> None:
+        """Start a registration's timers anew if its revision has changed. None stops them."""
         if registration is None:
             self._tracked.pop(key, None)
         elif key not in self._tracked or self._tracked[key].revision != registration.revision:
@@ -154,6 +155,7 @@ class RegistrationTracker:
                 self._kernel.tasks.on_start(self._keep_sweeping)
 
     def _set_checked(self, key: RegistrationKey, registration: Registration | None) -> None:
+        """Start a registration's health check anew if its revision has changed. None stops it."""
         if key in self._checks:
             revision, scope = self._checks[key]
             if registration is not None and registration.revision == revision:
@@ -168,6 +170,7 @@ class RegistrationTracker:
     # Health checks. Each has a task of its own, so that hung instances can't delay the others.
 
     async def _keep_checking(self, key: RegistrationKey, scope: trio.CancelScope) -> None:
+        """Check an instance once per interval, and commit any change of its health or address."""
         with scope:
             await self._kernel.log.caught_up.wait()
             retries = 0
@@ -207,6 +210,7 @@ class RegistrationTracker:
             return self._verdict(registration, f"the check raised {type(error).__name__}")
 
     async def _request_health(self, registration: Registration) -> HealthVerdict:
+        """Try the health URL at each allowed IP address, and pass at the first that returns 2xx."""
         from microos._kernel.net.http_client import HttpRequestError
 
         deadline = self._clock.now() + _check_timeout(registration)
@@ -243,7 +247,7 @@ class RegistrationTracker:
         """Let the next tracker overrule a failure, because our own network may be at fault."""
         body = encode((registration.key, registration.revision))
         deadline = self._clock.now() + _check_timeout(registration)
-        for other in rank_nodes(registration.key, self._trackers)[1:2]:
+        for other in rank_nodes(registration.key, self._trackers)[1:2]:  # The runner-up, if any.
             with suppress(MicroosError):
                 reply = await self._kernel.calls.attempt(other, RECHECK, body, deadline)
                 return _decode_verdict(reply.body)
@@ -318,8 +322,8 @@ class RegistrationTracker:
     def _silent_regions(self) -> set[str]:
         """Return the regions in which no node is alive and no instance passes.
 
-        If the nodes of one have been lost, this includes the empty string, because an instance
-        without a zone may be there too.
+        The empty string stands for the instances without a zone. It is included if the nodes of a
+        silent region have died, because those instances may be in that region too.
         """
         live: set[str] = set()
         lost: set[str] = set()
@@ -341,6 +345,7 @@ class RegistrationTracker:
     def _due_change(
         self, registration: Registration, tracked: _TrackedInstance, now: float
     ) -> _Change | None:
+        """Return the command that removes a registration or marks it critical, if one is due."""
         if self._has_lost_owner(registration):
             context = self._registry.audit_context("")
             return RemoveOrphan(
@@ -381,9 +386,11 @@ class RegistrationTracker:
         return needs_account and not self._has_account(owner)
 
     def _stopped_declarers(self, registration: Registration, age: float) -> tuple[Declarer, ...]:
+        """Return the processes that declared this external service, and have died or left."""
         if not registration.declarers:
             return ()
         states = {(each.node_id, each.boot): each.state for each in self._kernel.members.all()}
+        # One that gossip doesn't know may have just joined, so at first it counts as alive.
         presumed = MemberState.DEAD if age > GOSSIP_GRACE else MemberState.ALIVE
         declarers = registration.declarers
         stopped = [each for each in declarers if states.get(each, presumed) > MemberState.SUSPECT]

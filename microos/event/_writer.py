@@ -127,7 +127,8 @@ class EventWriter:
 
         access = self._kernel.access
         if is_for_callers and not (access.source or access.has_account):
-            # No rule can name a daemon like this one, so the row's origin is all that we have.
+            # This node has neither a service nor an account that a policy rule could name, so check
+            # the rights of the service that the row claims to come from.
             require_write_from(access, record.topic, record.origin)
         else:
             with on_behalf_of(None):
@@ -141,7 +142,7 @@ class EventWriter:
         timeout: float | None,
         keys: Collection[str],
     ) -> Awaitable[R]:
-        """Pass an application's events to `write`. See `LargeWriteQueue.run` for the arguments."""
+        """Build events and pass them to `write`, queueing large ones (`LargeWriteQueue.run`)."""
         if self._is_in_broker(topic):  # Its producer has a bounded queue of its own.
             return write(make_records(), TIMEOUT if timeout is None else timeout)
         queue = self._kernel.log.large_writes

@@ -144,12 +144,13 @@ class Prober:
         return now - leaf.heard_at - excused
 
     def _probe_quietest_uplink(self, now: float) -> None:
+        """As a leaf, probe the member that has been silent longest of those we keep links to."""
         entries = self._state.table.entries
-        idle = [
+        unprobed = [
             entries[node_id] for node_id in self.monitor_links if node_id not in self._seq_by_target
         ]
-        if idle:
-            quietest = min(idle, key=lambda entry: entry.heard_at)
+        if unprobed:
+            quietest = min(unprobed, key=lambda entry: entry.heard_at)
             self.probe(quietest, ProbePurpose.PERIODIC, now)
 
     def _probe_silent_leaves(self, now: float) -> None:

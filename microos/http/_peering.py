@@ -112,7 +112,9 @@ class PeeringApp:
 async def _wait_for_node(
     node: Node, responding: Coroutine[Any, Any, tuple[int, bytes]], receive: Receive
 ) -> tuple[int, bytes] | None:
+    """Run `responding` in the node and return its result, or None if the client disconnects."""
     with anyio.CancelScope() as waiting:
+        # When the node is done, it cancels `waiting`, which takes us to the result below.
         request = front_ends_of(node).portal.send(responding, _from_any_thread(waiting.cancel))
         try:
             # After the body, the only message is `http.disconnect`. That is how the other cluster

@@ -115,6 +115,7 @@ def _was_never_sent(error: Exception) -> bool:
 
 
 def _translate_cookies(response: Any, address: InstanceAddress) -> None:
+    """Rewrite a response's cookies so that they apply to the service, not just this instance."""
     if "Set-Cookie" not in response.headers:
         return
     # Requests reads cookies from the response of `http.client`, and not from its own headers.

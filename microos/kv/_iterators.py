@@ -92,7 +92,7 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
                 self._error = self._error or error
 
     def _take_unexpired(self) -> tuple[K, Any] | None:
-        """Return the next item, unless something has to be read first."""
+        """Pop the next buffered item, or return None if the caller has to ask the node instead."""
         if self._is_closed or self._has_unfinished_read or not self._items:
             return None
         _, data = self._items[0]

@@ -97,6 +97,7 @@ class CompanionLifetime:
         return [each for each in registrations.live if self._is_user(each)]
 
     def _track_servers(self, users: Sequence[WorkerRegistration]) -> None:
+        """Update which servers may start another user, and since when we have had no users."""
         active = [each for each in users if each.has_node]
         stopping_servers = _stopping_servers(users)
         for each in active:
@@ -111,7 +112,8 @@ class CompanionLifetime:
         else:
             self._unused_at = min(self._unused_at, self._clock.now())
 
-        # A runner waits for the next worker too, and the two waits shouldn't add up.
+        # Start the wait for the next worker even if a task runner still uses this agent. The runner
+        # waits for that worker too, and the two waits shouldn't add up.
         if all(each.is_companion for each in active):
             self._deserted_at = min(self._deserted_at, self._clock.now())
         else:
@@ -133,14 +135,16 @@ class CompanionLifetime:
         stopping_servers = _stopping_servers(users)
 
         if own.ends_with_server and own.server in stopping_servers and not _is_upgrade(own, active):
-            # This process is about to be killed, so any other users have to start another.
+            # Our server's exit will kill this process, so stay only for that server's own users.
+            # Any others have to start a new companion.
             return "" if any(each.server == own.server for each in active) else "unused"
 
         is_told_to_stop = bool(stopping_servers) or self._terminate_at < inf
         if not (active or self._servers) and (is_told_to_stop or now > self._unused_at + LINGER):
             return "unused"
 
-        # The old workers have to go first. Otherwise, one of them might start the replacement.
+        # An agent is outdated once no worker shares its version and settings. If it stopped sooner,
+        # an old worker might start the replacement, with the old settings again.
         setups = [each.setup for each in active if each.role == "worker"]
         if own.is_member and setups and own.setup not in setups:
             return "outdated"
@@ -149,7 +153,7 @@ class CompanionLifetime:
         return ""
 
     async def _reason_to_retire(self, users: Sequence[WorkerRegistration]) -> str:
-        """Like `_reason_to_stop`, for the reasons that can wait until it is this agent's turn."""
+        """Return a reason to exit that isn't urgent, but only once the cluster can spare us."""
         if self._take_turn is None or self._clock.now() < self._next_turn_at:
             return ""
         active = [each for each in users if each.has_node]
@@ -179,7 +183,8 @@ class CompanionLifetime:
         starters = [each for each in agent_starters(active) if each.role == "worker"]
         if not starters or any(each.inheritance == own.inheritance for each in starters):
             return False
-        # During a reload, a separate task worker may be the only one for a moment.
+        # While our web server reloads, a separate task worker may briefly be the only worker. Wait
+        # for the web workers to return, instead of comparing ourselves with that one.
         is_site_absent = own.is_web and not any(each.is_web for each in starters)
         return not (is_site_absent and self._registry.is_server_running(own.server))
 

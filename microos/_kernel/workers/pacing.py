@@ -86,7 +86,7 @@ class ReadPacer:
         if seen.ended or self._clock.now() < self._news_at + SETTLE_TIME:
             return False
         if self._kernel.log.is_stale and not self._kernel.starvation.is_short:
-            return False  # We may be cut off from the news.
+            return False  # A lack of CPU time doesn't explain the lag, so we may be cut off.
         members = self._kernel.members.all()
         alive = {each.node_id for each in members if each.state <= MemberState.SUSPECT}
         return all(each.phase == "open" and each.node_id in alive for each in seen.live)

@@ -150,6 +150,7 @@ class DirectorySharing:
         ]
 
     async def _follow_others(self) -> None:
+        """Keep reading the other processes' registrations, and react as our role requires."""
         pacer = ReadPacer(self._kernel)
         while self._registry.own.has_node:
             try:
@@ -172,11 +173,12 @@ class DirectorySharing:
             except OSError:
                 await pacer.pause(None, REFRESH_INTERVAL, RETRY_DELAY)
             else:
+                # With 0 or `inf`, we are waiting for a change, so the pacer must keep that timeout.
                 is_routine = 0 < timeout < inf
                 await pacer.pause(others if is_routine else None, REFRESH_INTERVAL, timeout)
 
     def _report_hung_companions(self, live: Sequence[WorkerRegistration]) -> None:
-        """Name those that gossip has given up on. Only a new server replaces them."""
+        """Warn of companions that run but are silent in gossip. Only a new server kills them."""
         now = self._clock.now()
         members = self._kernel.members.all()
         alive = {each.node_id for each in members if each.state is MemberState.ALIVE}
@@ -213,6 +215,7 @@ class DirectorySharing:
         if self._start_agent is None:
             return inf
         if others.has_left_during(own.server):
+            # The member was removed on purpose, so don't start an agent, which would rejoin.
             kernel.quorum_check.restarts_voter = False
             if others.member is None:  # It has responded to `microos leave` by now.
                 kernel.shutdown.leave_confirmed.set()
@@ -223,6 +226,7 @@ class DirectorySharing:
         self._use_as_seeds([] if member is None else [member])
         self._has_member_data = member is not None and member.has_data
         is_member_up = member is not None and member.phase == "open" and bool(member.address)
+        # A missing member is only a temporary outage, unless the agent fails to start.
         kernel.quorum_check.restarts_voter = not (is_member_up or self._failed_starts)
         if is_member_up:
             self._failed_starts = 0
@@ -334,6 +338,7 @@ class DirectorySharing:
                 await self._registry.update(left_servers=tuple(servers))
 
     async def _finish_stop(self) -> None:
+        """Register this node as closed and, as a server's last worker, wait for the companions."""
         shutdown = self._kernel.shutdown
         error = None if shutdown.error is None else (str(shutdown.error), shutdown.error.reason)
         try:

@@ -248,7 +248,7 @@ class SiblingRegistry(WorkerRegistry):
         return [self._folder / f"spare-{number}" for number in range(SPARES)]
 
     def _create_spares(self) -> None:
-        """Reserve room for the next processes, because a server recycles on a full disk too."""
+        """Create blank files, so that new workers can register even once the disk is full."""
         for spare in filterfalse(Path.exists, self._spares()):
             try:
                 _blank(spare)

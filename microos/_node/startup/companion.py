@@ -194,6 +194,7 @@ class _Starter:
         close_in_children(self._socket, socket.socket.close)
 
     def receive_main(self) -> CompanionMain:
+        """Read the function that this companion should run, and then detach standard input."""
         version = pickle.load(sys.stdin.buffer)
         if version != microos_version():
             raise SettingsError(

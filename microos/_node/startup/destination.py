@@ -122,10 +122,10 @@ def _expects_others(settings: Settings) -> bool:
 
 
 def application_check(settings: Settings, *, is_script: bool) -> Callable[[], bool]:
-    """Return the function for `NodePlan.is_application`.
+    """Return a function that tells whether this process is in the application's real cluster.
 
-    This is stricter than `Destination.is_stray`, which lets a script with seeds or a fixed port
-    risk its own tasks. An outbox holds everyone else's too.
+    Only then may it relay an outbox, or everyone's rows would move into a script's private cluster
+    and be lost. `Destination.is_stray` is more lenient, as it only guards a script's own tasks.
     """
     if not is_script or current_test_run() is not None:
         return lambda: True

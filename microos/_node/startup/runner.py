@@ -107,6 +107,7 @@ class RunnerUser:
                     nursery.start_soon(kill_if_hung, runner, self._registry, self._plan.observe)
 
     def _choose_name(self, runners: Sequence[WorkerRegistration]) -> str:
+        """Return the name of the runner to use, which workers of the same deployment share."""
         own = self._registry.own
         settings = self._kernel.settings
         identity = (
@@ -145,6 +146,7 @@ class RunnerUser:
         self._changed.set()
 
     async def _publish_changes(self) -> None:
+        """Keep what the runner needs to know about this worker current in our registration."""
         services = {service_of(each.endpoint.name) for each in self._functions}
         wake = partial(self._kernel.tasks.portal.post, self._wake)
         on_task_module.append(wake)
@@ -234,10 +236,11 @@ class RunnerUser:
 
 def _served_modules(*, uses_django: bool) -> list[AppOrigin]:
     """Return the modules on the server's command line, which usually set up logging and Sentry."""
-    if not hasattr(__spec__, "_initializing"):  # Every `import` statement leaves it behind.
+    if not hasattr(__spec__, "_initializing"):  # We rely on this private attribute below.
         warn_of_change("Python", "`_initializing` is missing", "the runner may open a second node")
     origins = []
     for argument in sys.argv[1:]:
+        # Look for arguments such as `shop.main:app` and `mysite.wsgi`.
         name, colon, _ = argument.removeprefix("--module=").partition(":")
         spec = getattr(sys.modules.get(name), "__spec__", None)
         if spec is None or not (colon or name.endswith(("wsgi", "asgi"))):

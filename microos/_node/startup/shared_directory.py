@@ -137,7 +137,7 @@ def _is_applications_script(plan: NodePlan) -> bool:
     data_dir = plan.settings.data_dir
     if plan.services or data_dir is None or current_test_run() is not None:
         return False
-    has_web_application = bool(plan.role)
+    has_web_application = bool(plan.role)  # A script's role is its web application's name.
     return has_web_application or os.path.exists(data_dir / SERVED)
 
 
@@ -174,6 +174,7 @@ def _differ_in_one_name(first: Path, second: Path) -> bool:
 
 
 def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistry | None:
+    """Return the registry of the directory that this process shares, or None if it shares none."""
     settings = plan.settings
     own = _registration(plan, server)
     if settings.data_dir is not None:
@@ -197,6 +198,7 @@ def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistr
 
 
 def _registration(plan: NodePlan, server: AppServer | None) -> WorkerRegistration:
+    """Describe this process for the others in its directory."""
     settings = plan.settings
     keys = parse_keys(settings.secret) if settings.secret else ()
     server_pid = os.getpid() if server is None else server.pid
@@ -213,7 +215,7 @@ def _registration(plan: NodePlan, server: AppServer | None) -> WorkerRegistratio
         server=server_id(server_pid),
         is_supervised=server_pid != os.getpid(),
         is_web=plan.web_server is not None,
-        # Whoever has run a script waits until nothing holds its output open.
+        # A script's agent must end with it, or whoever reads their shared output would wait on.
         ends_with_server=is_script or _is_main_process(server_pid),
         setup=_setup_of(settings),
         inheritance="" if is_script else _inheritance(),
@@ -268,6 +270,7 @@ def _digest(data: bytes) -> str:
 
 
 def _raise_unless_disk_may_be_full(error: OSError, settings: Settings) -> None:
+    """Raise after a failure to register, unless the node can safely run without registering."""
     if settings.data_dir is None:
         raise StorageError(
             f"this server's workers can't share a temporary directory: {error}; set data_dir, or "
@@ -324,8 +327,8 @@ async def _warn_if_outdated(
     differences = [name for name, value in own.setup.items() if member.setup.get(name) != value]
     if not differences or own.role != "worker":
         return
-    strangers = [each for each in (await registry.read()).live if each.server != own.server]
-    if any(each.role == "worker" and each.setup == member.setup for each in strangers):
+    of_other_servers = [each for each in (await registry.read()).live if each.server != own.server]
+    if any(each.role == "worker" and each.setup == member.setup for each in of_other_servers):
         log_event(
             plan.observe,
             "warning",

@@ -56,6 +56,7 @@ async def hurry_tasks_if_site_stops(
 
 
 async def _is_site_down(server: AppServer, registry: SiblingRegistry | None) -> bool:
+    """Return whether the whole web server is stopping, and none of its workers still serves."""
     registered: set[int] = set()
     if registry is not None:
         workers = [each for each in (await registry.read()).live if each.role == "worker"]

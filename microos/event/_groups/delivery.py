@@ -736,15 +736,16 @@ class ConsumerCore:
         is_counted: bool,
         is_split: bool,
     ) -> None:
-        """Let an event wait for other code, or dead-letter it if it has waited long enough.
+        """Let an event wait for a deployment that can decode it, and dead-letter it if none comes.
 
         Args:
             is_counted: Whether the attempt counts toward the limit nevertheless.
             is_split: Whether a traffic split gives a share to other instances than our kind.
         """
         partition, event = self._mark_failed(stored, reason)
-        # Once a wait has been futile, the time that events have spent in the log since then counts
-        # too. Otherwise, a hundred bad events would block their key for a hundred waits.
+        # A wait normally starts now. But once one has timed out, later ones are backdated to its
+        # start, or to their event's publication if that is later. Otherwise, a hundred bad events
+        # would block their key for a hundred full waits.
         published_at = decode_record(stored.record).time / 1e6
         since = event.undecodable_since or max(published_at, self._futile_since)
         event.undecodable_since = int(min(since, unix_time))

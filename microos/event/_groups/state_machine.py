@@ -314,7 +314,10 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             )
 
     def _reclaim_name(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
-        """Delete and audit another service's forwarded group if it is named after the joiner's."""
+        """Delete another service's forwarded group if its name belongs to the joining service.
+
+        An account could otherwise block a service's handlers by taking their group's name first.
+        """
         name = body.group
         group = self.groups.get(name)
         if group is None or not group.is_forwarded:

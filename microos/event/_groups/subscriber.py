@@ -286,6 +286,7 @@ class GroupConsumer:
             self.notify()
 
     def _review_streak(self) -> None:
+        """Schedule or begin a failing consumer's next chance, and warn when it loses its work."""
         streak = self._streak
         was_ejected = streak.trial_at < inf
         streak.update(self._clock.now(), is_passed_over=streak.is_failing and self.is_passed_over)

@@ -391,6 +391,7 @@ class EventLog:
                 self._has_old_files = True  # Retry in the next round.
 
     async def _wait_for_disk_check(self) -> None:
+        """Sleep until the next check: briefly if space is short, and longest if the log is idle."""
         if self.state_machine.is_paused or self._kernel.members.adverts.own.is_low_on_space:
             await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL_LOW)
             return

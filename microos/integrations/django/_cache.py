@@ -117,7 +117,7 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         with self._outage_policy():
             seconds = self._bucket.ttl(self._stored_key(key, version))
             return None if seconds == inf else ceil(seconds)
-        return 0
+        return 0  # `IGNORE_EXCEPTIONS` has turned an outage into a miss.
 
     def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
         """Set a key's timeout, like django-redis, and return whether the key exists.

@@ -78,6 +78,7 @@ class AsgiSheddingMiddleware:
 
 
 def _route_to_shed(request: HttpRequest) -> str | None:
+    """Return the route whose load a request counts toward, or None if it is never shed."""
     path = request.path_info
     if path in PATHS or request.method not in METHODS:
         return None

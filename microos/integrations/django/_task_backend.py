@@ -356,7 +356,8 @@ def _load_or_decline(call: QueuedCall) -> Any:
     try:
         return call.load()
     except InvalidTask as error:
-        # If the path leads to something else, other code may have turned that into a task.
+        # Another version of the code may have this task. If the path exists here but isn't a task,
+        # decline only if the queue asks for that (`Assignment.is_strict`).
         if _already_imported(call.path) is None or is_attempt_strict():
             raise mark_as_request_error(RejectedError(str(error), reason="unknown_task")) from None
         raise
@@ -451,7 +452,7 @@ def _declare_queues(service: Service, alias: str, entry: Mapping[str, Any]) -> N
 
 
 def _describe_known_tasks() -> bytes:
-    """Describe the tasks' parameters, without defaults, whose reprs may differ between workers."""
+    """Encode the tasks' signatures for a fingerprint. Defaults are omitted, as their reprs vary."""
     described = []
     for path, function in sorted(_known_functions.items()):
         parameters = _signature(function).parameters.values()

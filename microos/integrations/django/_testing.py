@@ -128,6 +128,7 @@ def run_within_test(
 async def _wait_with_successors(
     tasks: Tasks, served: Collection[str], handle: TaskHandle[Any], enqueuer: CurrentTask | None
 ) -> None:
+    """Wait for a task's attempt, and then for the tasks that couldn't start while it ran."""
     pending = [handle]
     while pending:
         handle = pending.pop(0)
@@ -150,12 +151,13 @@ def _waiting_namesake(name: str, enqueuer: CurrentTask | None) -> CurrentTask | 
 async def _wait_for_attempt(
     tasks: Tasks, served: Collection[str], handle: TaskHandle[Any], enqueuer: CurrentTask | None
 ) -> None:
+    """Inside a `TestCase`, wait for a task's attempt and for any compensations that it triggers."""
     transactions = _test_transactions()
     if not transactions or (await handle.status()).name not in served:
         return
     # The innermost block belongs to the test, whereas the outer one lasts for its whole class.
-    blocks = next(iter(transactions.values()))
-    _transactions[handle.id] = blocks[-1]
+    atomic_blocks = next(iter(transactions.values()))
+    _transactions[handle.id] = atomic_blocks[-1]
 
     give_up_at = trio.current_time() + START_TIMEOUT
     while True:
@@ -164,7 +166,8 @@ async def _wait_for_attempt(
         if state not in ("queued", "running"):
             break
         if state == "queued" and (namesake := _waiting_namesake(status.name, enqueuer)):
-            # It needs that task's capacity, so whoever waits for that one takes over.
+            # A running task of the same function is waiting for us, and holds the capacity that
+            # this one needs. To avoid a deadlock, wait for this one after that one has ended.
             _successors.setdefault(namesake.id, []).append(handle)
             return
         if state == "queued" and trio.current_time() > give_up_at:
@@ -179,6 +182,6 @@ async def _wait_for_attempt(
 
     for each in reversed((await handle.details()).compensations):
         if state not in FINISHED:  # It may be released after the test, or vanish at any moment.
-            _transactions[each.id] = blocks[-1]
+            _transactions[each.id] = atomic_blocks[-1]
         elif each.state in (*WAITING, "running"):
             await _wait_with_successors(tasks, served, tasks.get(each.id), enqueuer)

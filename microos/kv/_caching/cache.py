@@ -386,7 +386,7 @@ class CacheLookup:
     async def _let_newer_callers_claim(
         self, abandoned: Item[bytes], waiting_since: float, deadline: float
     ) -> bool:
-        """Hold back until it is this caller's turn, or return True once another has the key."""
+        """Pause longer the longer we have waited, and return whether another caller took over."""
         now = self._clock.now()
         delay = min(TAKEOVER_DELAY_MAX, TAKEOVER_DELAY_RATIO * (now - waiting_since))
         with self._clock.timeout_at(min(deadline, now + delay)):

@@ -174,13 +174,13 @@ class StoreCoordinator:
             result = await self._start_operation(begin)
             self._window.record_answer(sent_at, now(), in_flight)
             return result
-        except ConflictError:
+        except ConflictError:  # This is an answer too, so its latency counts.
             self._window.record_answer(sent_at, now(), in_flight)
             raise
         finally:
             self._apply_window()
             room.release(size)
-            if not room.used:
+            if not room.used:  # Start afresh when idle, so a past overload limits nothing.
                 self._window = SendWindow()
                 room.resize(maxsize)
 
@@ -233,7 +233,7 @@ class StoreCoordinator:
                 try:
                     results.append(await waiter.wait(do_nothing))
                 except MicroosError as error:
-                    results.append(error.with_traceback(None))  # It would lead back to `results`.
+                    results.append(error.with_traceback(None))  # Avoids a reference cycle.
             return results
         finally:
             # This has no effect on the operations that have finished.

@@ -329,7 +329,11 @@ class StoreDriver(StoreCoordinator):
             self._pump(core)
 
     def _tell_mirror_and_paths(self, **changes: object) -> None:
-        """Pass on a change before the core acts on it, because it may withdraw the mirror."""
+        """Pass a change of the ring or the members on to the mirror and to the data paths.
+
+        Call this before sending the core's output. The mirror must be removed before another node
+        can own keys, or workers would read stale values from it.
+        """
         assert self.status is not None
         if self.mirror is not None:
             self.mirror.follow(self.status.replica)

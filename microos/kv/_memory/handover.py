@@ -203,7 +203,10 @@ def _backlog_of_own_slots(kernel: Kernel, core: StoreCore, slots: int) -> Handov
 
 
 def _is_final_pair(kernel: Kernel, core: StoreCore) -> bool:
-    """Return whether the ring has settled on the last member and a stopping one, and stays so."""
+    """Return whether the one member that stays shares all slots with one stopping node.
+
+    While most voters are stopping, the ring shrinks no further, so the handover is complete.
+    """
     ring = core.ring
     if len(ring.holdings) != 2 or core.anti_entropy.foreign:
         return False

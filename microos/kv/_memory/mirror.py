@@ -121,6 +121,7 @@ class KeyMirror:
             self._begin_draft()
 
     def _store_to_mirror(self, replica: Replica) -> EntryStore | None:
+        """Return the store that the table should hold now, or None if there must be no table."""
         if not self._kernel.settings.kv.mirror:
             return None
         if replica.restored is not None and replica.me not in replica.ring.holdings:
@@ -216,6 +217,7 @@ class KeyMirror:
             self._begin_draft()
 
     def _begin_draft(self) -> None:
+        """Start copying the store to a new table. A small store is copied before this returns."""
         store = self._store
         if store is None or self._draft is not None:
             return
@@ -326,7 +328,7 @@ class KeyMirror:
         assert self._replica is not None
         self._replica.is_frozen = True
 
-        async def crash() -> None:  # Our caller may only drop the request that it is serving.
+        async def crash() -> None:  # Our caller may catch the error, so raise it in a task too.
             raise storage_error(error, f"{TABLE_PREFIX}*") from error
 
         self._kernel.tasks.spawn(crash)

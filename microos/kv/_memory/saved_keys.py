@@ -230,7 +230,8 @@ class SavedKeys:
         except (OSError, RemoteProtocolError) as error:
             raise UnusableMirrorError(f"the file can't be used: {error}") from error
         except MemoryError:
-            del store  # Reporting needs memory too. The traceback lets go of it after this block.
+            # Reporting needs memory too, so raise below, once no traceback holds on to the store.
+            del store
         else:
             return store
         raise UnusableMirrorError("the keys don't fit into memory", MEMORY_ADVICE)
@@ -253,7 +254,7 @@ class SavedKeys:
 
     def _time_on(self, header: MirrorHeader) -> float | None:
         """Return what the former owner's clock would read now, if that can be known."""
-        if not header.is_sealed:
+        if not header.is_sealed:  # It is only trusted without a reboot, so the timer has run on.
             return header.now + self._clock.timer() - header.timer
         # The machine may have rebooted, so only the wall clock can tell how much time has passed.
         downtime = self._clock.wall() - header.wall
