@@ -28,6 +28,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.arguments import require_seconds
+from microos._base.clock import Clock
 from microos._base.codec import type_name
 from microos._base.security.access import RESERVED_PREFIXES, Authorizer
 from microos._base.types import Version
@@ -62,6 +63,7 @@ from microos.ring.entry import (
     version_to_int,
     visible_version_of,
 )
+from microos.ring.messages import AMOUNT_MAX
 from microos.ring.scan import ScanPage
 
 K = TypeVar("K", bound=str | bytes)
@@ -134,7 +136,7 @@ class Bucket(Handle, Generic[T]):
         False
     """
 
-    def __init__(self, options: BucketOptions, large_writes: LargeWriteQueue) -> None:
+    def __init__(self, options: BucketOptions, large_writes: LargeWriteQueue, clock: Clock) -> None:
         name, type, ttl, consistency, timeout = options
         require_bucket_name(name)
         self.name: str = name
@@ -142,6 +144,7 @@ class Bucket(Handle, Generic[T]):
         self._ttl = validate_ttl(ttl)
         self._consistency = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
+        self._clock = clock
         self._large_writes = large_writes
         self._shedder = large_writes.shedder
         self._codec: Codec[T] = storage_codec_of(type, f"bucket {name!r}")
@@ -303,7 +306,7 @@ class Bucket(Handle, Generic[T]):
         scanner = BucketScanner(
             list_page=lambda last_key: self._scan_page(encoded_prefix, last_key, wait),
             read_entries=lambda keys: self._read_all(keys, consistency_one, wait),
-            now=self._now,
+            now=self._clock.now,
             decode_key=self._decode_key if isinstance(prefix, str) else None,
         )
         return Scan(
@@ -878,7 +881,8 @@ class Bucket(Handle, Generic[T]):
 
     def _can_increment(self, amount: int) -> bool:
         """Return whether `_increment` can add this amount. Otherwise, `incr` is an update."""
-        return False
+        # The storage doesn't know the bucket's type, so it can't enforce any constraints.
+        return self._codec.hint is int and type(amount) is int and abs(amount) <= AMOUNT_MAX
 
     async def _increment(
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
@@ -898,12 +902,8 @@ class Bucket(Handle, Generic[T]):
         """
         raise NotImplementedError
 
-    def _now(self) -> float:
-        """Return the monotonic time in seconds."""
-        raise NotImplementedError
-
     async def _sleep(self, seconds: float) -> None:
-        raise NotImplementedError
+        await self._clock.sleep_until(self._clock.now() + seconds)
 
     def _is_consistency_one(self, consistency: ConsistencyLevel | None) -> bool:
         if consistency is None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from math import inf
 
-from microos._base import limits
 from microos._base.callbacks import do_nothing
 from microos._base.types import Address, NodeId, is_in_region
 from microos._kernel.local_node import LocalNode
@@ -18,7 +17,6 @@ from microos._kernel.membership.health import (
 )
 from microos._kernel.membership.patience import Patience
 from microos._kernel.membership.ring_membership import RingMembership, advert_of
-from microos.errors import LimitError
 from microos.gossip.members import GossipMember, MemberState
 
 THROTTLE_ABOVE = 50
@@ -146,10 +144,6 @@ class MemberDirectory:
         Raises:
             LimitError: If the record is longer than `limits.RECORD_MAX`.
         """
-        if len(record) > limits.RECORD_MAX:
-            raise LimitError(
-                f"record size ({len(record)} bytes) exceeds the limit of {limits.RECORD_MAX} bytes"
-            )
         self.gossip.update(lambda gossip, now: gossip.announce(record, now, is_serving=is_serving))
 
     def update_seeds(self, added: Sequence[Address], removed: Sequence[Address]) -> None:

@@ -44,7 +44,6 @@ from microos.ring.entry import (
     version_to_int,
 )
 from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW
-from microos.ring.messages import AMOUNT_MAX
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 
@@ -57,9 +56,8 @@ class DurableBucket(Bucket[T]):
     def __init__(
         self, options: BucketOptions, kernel: Kernel, driver: StoreDriver, store: DurableStore
     ) -> None:
-        super().__init__(options, kernel.log.large_writes)
+        super().__init__(options, kernel.log.large_writes, kernel.runtime.clock)
         self._kernel = kernel
-        self._clock = kernel.runtime.clock
         self._driver = driver
         self._store = store
         self._prefix = name_of(self.name, b"")
@@ -227,10 +225,6 @@ class DurableBucket(Bucket[T]):
             deadline = await self._begin_write(wait, reads=True)
             await self._kernel.paths.run(update, needs_loop=True)
 
-    def _can_increment(self, amount: int) -> bool:
-        # The state machine doesn't know the bucket's type, so it can't enforce any constraints.
-        return self._codec.hint is int and type(amount) is int and abs(amount) <= AMOUNT_MAX
-
     @in_caller
     async def _increment(
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
@@ -291,12 +285,6 @@ class DurableBucket(Bucket[T]):
             if watched_state(current) == watched_state(known):
                 await changed.wait()
         return b""
-
-    def _now(self) -> float:
-        return self._clock.now()
-
-    async def _sleep(self, seconds: float) -> None:
-        await self._driver.sleep(seconds)
 
     def __repr__(self) -> str:
         return f"<Bucket {self.name} durable>"

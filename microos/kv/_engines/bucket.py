@@ -182,7 +182,7 @@ class EngineBucket(Bucket[T]):
         durable: bool,
         evict: bool,
     ) -> None:
-        super().__init__(options, engines.large_writes[engine_client])
+        super().__init__(options, engines.large_writes[engine_client], engines.driver.scheduler)
         self._kernel = engines.kernel
         self._driver = engines.driver
         self._engine_client = engine_client
@@ -293,22 +293,21 @@ class EngineBucket(Bucket[T]):
         self._check("kv.write")
         self._check("kv.read")
         driver = self._driver
-        deadline = driver.deadline_after(wait)
+        deadline = self._clock.now() + wait
         # Updates share a write only if that write suits them all.
         queue = (self.name, key, self._is_durable, self._is_evictable)
 
         async def update(path: DataPath | None) -> None:
             scheduler = driver.scheduler if path is None else path.scheduler
             target = _EngineUpdateTarget(self, path, key)
-            time_left = deadline - self._now()
+            time_left = deadline - self._clock.now()
             await driver.updates.update(scheduler, queue, target, change, time_left, run=run)
 
         # A thread that ran the application's function itself couldn't give up at the deadline.
         await self._kernel.paths.run(update, needs_loop=run is not run_inline)
 
     def _can_increment(self, amount: int) -> bool:
-        # The engine doesn't know the bucket's type, so it can't enforce any constraints.
-        return self._codec.hint is int and type(amount) is int and abs(amount) <= COUNTER_MAX
+        return super()._can_increment(amount) and abs(amount) <= COUNTER_MAX
 
     @in_caller
     async def _increment(
@@ -341,12 +340,6 @@ class EngineBucket(Bucket[T]):
                     break
         return b""
 
-    def _now(self) -> float:
-        return self._driver.deadline_after(0.0)
-
-    async def _sleep(self, seconds: float) -> None:
-        await self._driver.sleep(seconds)
-
     def __repr__(self) -> str:
         return f"<Bucket {self.name} external>"
 
@@ -364,7 +357,7 @@ class _EngineUpdateTarget:
     key: bytes
 
     async def _run(self, request: EngineRequest, deadline: float) -> bytes | None:
-        wait = max(0.0, deadline - self.bucket._now())
+        wait = max(0.0, deadline - self.bucket._clock.now())
         results = await self.bucket._run_on_path(self.path, "update", request, wait)
         return cast("bytes | None", results[0])
 

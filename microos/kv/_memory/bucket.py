@@ -22,7 +22,7 @@ from microos.ring.core import StoreCore
 from microos.ring.entry import EVICTABLE, HEADER_SIZE, SEPARATOR, name_of, ttl_to_ms
 from microos.ring.get import UNDECIDED
 from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW, CounterValue
-from microos.ring.messages import AMOUNT_MAX, Increment
+from microos.ring.messages import Increment
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 
@@ -45,7 +45,7 @@ class RingBucket(Bucket[T]):
         *,
         evict: bool,
     ) -> None:
-        super().__init__(options, driver.large_writes)
+        super().__init__(options, driver.large_writes, driver.scheduler)
         self._driver = driver
         self._access = access
         self._durable = durable
@@ -306,12 +306,12 @@ class RingBucket(Bucket[T]):
         slot = slot_of(self._seed, key)
         name = self._prefix + key
         driver = self._driver
-        deadline = driver.deadline_after(wait)
+        deadline = self._clock.now() + wait
 
         async def update_on_path(coordinator: StoreCoordinator) -> None:
             target = RingUpdateTarget(coordinator, f"update {self.name}", slot, name, self._flags)
             scheduler = coordinator.scheduler
-            time_left = deadline - self._now()
+            time_left = deadline - self._clock.now()
             await driver.updates.update(scheduler, name, target, change, time_left, run=run)
 
         # Unless `change` runs inline, the update needs an event loop: a thread that ran the
@@ -321,10 +321,6 @@ class RingBucket(Bucket[T]):
             await driver.run_on_path(update_on_path, needs_loop=needs_loop)
         finally:
             self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
-
-    def _can_increment(self, amount: int) -> bool:
-        # The coordinator doesn't know the bucket's type, so it can't enforce any constraints.
-        return self._codec.hint is int and type(amount) is int and abs(amount) <= AMOUNT_MAX
 
     @in_caller
     async def _increment(
@@ -387,12 +383,6 @@ class RingBucket(Bucket[T]):
         slot = slot_of(self._seed, key)
         name = self._prefix + key
         return await self._driver.wait_for_newer(slot, name, known[:HEADER_SIZE])
-
-    def _now(self) -> float:
-        return self._driver.deadline_after(0.0)
-
-    async def _sleep(self, seconds: float) -> None:
-        await self._driver.sleep(seconds)
 
 
 class InternalBucket(RingBucket[T]):

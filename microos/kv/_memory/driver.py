@@ -427,9 +427,6 @@ class StoreDriver(StoreCoordinator):
             return await self._watches.wait_for_newer(slot, name, known)
         return known  # The rules have changed, and the reread will be authorized anew.
 
-    async def sleep(self, seconds: float) -> None:
-        await self.scheduler.sleep_until(self.scheduler.now() + seconds)
-
     def serve(
         self,
         request: RingRequest,
