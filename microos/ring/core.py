@@ -254,7 +254,8 @@ class StoreCore:
         """The cached value of `under_replicated`, or None if it must be recomputed."""
 
         # Operations on the slow path.
-        self._last_number = last_operation
+        self.last_operation = last_operation
+        """The most recently assigned operation number."""
         self._operations: dict[int, RingOperation] = {}
         self._timers: DeadlineQueue[int] = DeadlineQueue()
         self._armed: dict[int, float] = {}
@@ -529,17 +530,12 @@ class StoreCore:
 
     def _take_number(self, now: float) -> int:
         self.now = now
-        self._last_number += 1  # `_next_number`, inlined because every operation starts here.
-        return self._last_number
-
-    @property
-    def last_operation(self) -> int:
-        """The most recently assigned operation number."""
-        return self._last_number
+        self.last_operation += 1  # `_next_number`, inlined because every operation starts here.
+        return self.last_operation
 
     def _next_number(self) -> int:
-        self._last_number += 1
-        return self._last_number
+        self.last_operation += 1
+        return self.last_operation
 
     def _coordinate(
         self,

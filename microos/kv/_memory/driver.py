@@ -190,7 +190,7 @@ class StoreDriver(StoreCoordinator):
             "kv.updates", runtime.random("kv.updates")
         )
         self.large_writes = create_large_write_queue(kernel, "kv.large_writes")
-        self._watches = KeyWatches(self.scheduler, lambda: self.core, self._channel.send)
+        self.watches = KeyWatches(self.scheduler, lambda: self.core, self._channel.send)
         self.mirror_reader: MirrorReader | None = None
         """Lets a client read the keys of its directory's member in place."""
         if runtime.tables is not None:
@@ -227,7 +227,7 @@ class StoreDriver(StoreCoordinator):
             await self._alarm.run()
         finally:
             self._has_stopped = True
-            self._watches.close()
+            self.watches.close()
 
     def _reset(self) -> None:
         """Empty the store and fail its operations, because the ring's history was replaced."""
@@ -315,7 +315,7 @@ class StoreDriver(StoreCoordinator):
             core.receive(members, self.scheduler.now())
             self._tell_mirror_and_paths(members=members)
             self._has_draining_owner = bool(draining_owners(core.ring, views))
-            self._watches.reroute()
+            self.watches.reroute()
             self._pump(core)
 
     def _ring_changed(self) -> None:
@@ -325,7 +325,7 @@ class StoreDriver(StoreCoordinator):
             core.receive(RingChanged(self._kernel.ring.current()[0]), self.scheduler.now())
             self._tell_mirror_and_paths(ring=core.ring)
             core.anti_entropy.exchange_clocks()
-            self._watches.reroute()
+            self.watches.reroute()
             self._pump(core)
 
     def _tell_mirror_and_paths(self, **changes: object) -> None:
@@ -424,7 +424,7 @@ class StoreDriver(StoreCoordinator):
         """
         self._running_core()  # This raises if the node isn't running.
         with self._kernel.access_control.until_rules_change():
-            return await self._watches.wait_for_newer(slot, name, known)
+            return await self.watches.wait_for_newer(slot, name, known)
         return known  # The rules have changed, and the reread will be authorized anew.
 
     def serve(
@@ -505,10 +505,6 @@ class StoreDriver(StoreCoordinator):
             self._kernel.ring.report(InSyncReport(core.me, revision, slot_set(ready)))
 
     # State.
-
-    @property
-    def watches(self) -> KeyWatches:
-        return self._watches
 
     @property
     def core(self) -> StoreCore:

@@ -234,7 +234,7 @@ class StateStreamer:
             return
 
         # The commands' effects are visible to the follower once it has applied this index.
-        awaited_index = self._last_client_entry(group)
+        awaited_index = self._scan_log(group).due
         stream = self._progress.get(follower)
         wants_entries = applied > 0
         if (
@@ -265,7 +265,7 @@ class StateStreamer:
 
     def _flush(self, group: MemberGroup, follower: NodeId) -> Index:
         """Send a follower's pending batch now, and return the index that it must wait for."""
-        index = self._last_client_entry(group)
+        index = self._scan_log(group).due
         stream = self._progress.get(follower)
         if stream is not None and stream.position < index:
             stream.hurry(index)
@@ -480,10 +480,6 @@ class StateStreamer:
         for data in chunks:
             yield FeedSnapshotChunk(cluster, epoch, index, data, is_last=False)
         yield FeedSnapshotChunk(cluster, epoch, index, last, is_last=True, mark=mark)
-
-    def _last_client_entry(self, group: MemberGroup) -> Index:
-        """Return the index that a client must have applied to be up to date."""
-        return self._scan_log(group).due
 
     def _scan_log(self, group: MemberGroup) -> _LogScan:
         """Find the last applied entry that clients need eventually (`due`), and now (`urgent`)."""

@@ -17,7 +17,6 @@ from microos._base import limits
 from microos._base.clock import next_second
 from microos._base.types import BootId, Index, NodeId, SessionId
 from microos._kernel.calls.capacity import WeightedSemaphore
-from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.disk.files import OpenLog
 from microos._kernel.consensus.disk.snapshot_transfer import SnapshotTransfers
 from microos._kernel.consensus.disk.storage import RaftStorage, StorageStatus
@@ -272,11 +271,6 @@ class MemberGroup:
         if session is not None and session.node_id != sender:
             raise RejectedError("the command belongs to another node's session")
         return command
-
-    async def submit_for_another(self, call: IncomingCall) -> bytes:
-        """Commit the command that another node has forwarded with `call`."""
-        command = self.decode_forwarded(call.body, call.caller)
-        return await self._requests.submit(command, call.deadline)
 
     def members_changed(self) -> None:
         self._autopilot.notify()

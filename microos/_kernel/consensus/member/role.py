@@ -320,7 +320,8 @@ class MemberRole(RaftRole):
     async def _submit_for_another(self, call: IncomingCall) -> bytes:
         """Commit a command for a node whose own disk is full or stalled."""
         group = await self._log.wait_member(call.deadline)
-        return await group.submit_for_another(call)
+        command = group.decode_forwarded(call.body, call.caller)
+        return await group.consensus.requests.submit(command, call.deadline)
 
     # Running without a log replica.
 
