@@ -17,8 +17,6 @@ from __future__ import annotations
 
 import msgspec
 
-from microos._base.types import BootId
-
 REFUSAL_SPACING = 0.05
 """Minimum interval between refused connections, in seconds, for them to count separately."""
 
@@ -29,7 +27,6 @@ REDIAL_DELAYS = (0.05, 0.15)
 class FailureEvidence(msgspec.Struct):
     """Evidence that a peer process has crashed, collected by redialing it."""
 
-    boot: BootId
     needed: int
     """The number of refused connections required to suspect the process."""
     opened: float

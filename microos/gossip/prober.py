@@ -684,7 +684,7 @@ class Prober:
         if ongoing is not None and now - ongoing.opened < self._state.settings.probe_interval:
             return  # Starting over would discard the refused connections counted so far.
         self.drop_evidence(entry.node_id)
-        self.investigations[entry.node_id] = FailureEvidence(entry.boot, needed, opened=now)
+        self.investigations[entry.node_id] = FailureEvidence(needed, opened=now)
         self.probe(entry, ProbePurpose.URGENT, now)
         if dial:
             self.on_evidence_dial(entry.node_id, now)

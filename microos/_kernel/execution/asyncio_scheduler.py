@@ -78,9 +78,7 @@ class AsyncioCancelScope:
 
     task: asyncio.Task[Any] | None = None
     _is_cancelled = False
-
-    def __init__(self, on_exit: Callable[[], None] = do_nothing) -> None:
-        self.on_exit = on_exit
+    on_exit: Callable[[], None] = staticmethod(do_nothing)
 
     def cancel(self) -> None:
         if self.task is not None and not self._is_cancelled:

@@ -186,21 +186,12 @@ class LinkManager:
 
     # Public operations.
 
-    def send(
-        self,
-        node_id: NodeId,
-        channel: Channel,
-        body: bytes,
-        *,
-        urgent: bool = False,
-        bulk: bool = False,
-    ) -> bool:
+    def send(self, node_id: NodeId, channel: Channel, body: bytes, *, urgent: bool = False) -> bool:
         """Queue a frame for a node without blocking, and dial the node if there is no link.
 
         Args:
             body: The payload, from 1 byte up to the channel's limit in `wire.BODY_MAX`.
             urgent: Send the frame ahead of all non-urgent frames.
-            bulk: Send the frame after all non-bulk frames.
 
         Returns:
             False if the frame was dropped because the outbox is full, the node's address is
@@ -210,7 +201,7 @@ class LinkManager:
             One checksum and one copy of the body, plus a system call if the socket is idle.
         """
         assert 0 < len(body) <= wire.BODY_MAX[channel]
-        return self.send_each(node_id, channel, (body,), urgent=urgent, bulk=bulk) == 1
+        return self.send_each(node_id, channel, (body,), urgent=urgent) == 1
 
     def send_each(
         self,
@@ -223,7 +214,8 @@ class LinkManager:
     ) -> int:
         """Queue frames for a node in order until one is dropped, and return the number queued.
 
-        This is equivalent to calling `send` repeatedly, but looks up the node only once.
+        This is equivalent to calling `send` repeatedly, but looks up the node only once. With
+        `bulk`, the frames are sent after all others.
         """
         queued = 0
         peer = self._peers.get(node_id)
