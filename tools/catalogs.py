@@ -61,11 +61,9 @@ ERRORS = """\
 
 Generated from `microos/errors.py` by `make docs`. Do not edit.
 
-{introduction}
-
 The status codes are those of the [HTTP API](../guides/http.md#error-handling). Web framework
 integrations [choose their own](../guides/fastapi.md) for some errors. The
-[Python reference](python/errors.md) has an example of handling each error.
+[Python reference](python/errors.md) shows the hierarchy, and an example of handling each error.
 
 {entries}
 """
@@ -179,4 +177,4 @@ def error_catalog() -> str:
                 f"- Subclass of: {', '.join(bases)}\n"
                 f"- Over HTTP: kind `{category}`, status {'; '.join([str(status), *overrides])}"
             )
-    return ERRORS.format(introduction=description(errors), entries="\n\n".join(parts))
+    return ERRORS.format(entries="\n\n".join(parts))

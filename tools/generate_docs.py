@@ -77,8 +77,8 @@ running cluster; install it with `pip install '.[cli]'` in a checkout of the rep
   seconds.
   `--since` and `--until` accept a relative duration, an ISO 8601 timestamp or a Unix time.
 - **Node and trace IDs** can be abbreviated to any unique prefix of at least four digits.
-- **Destructive commands** ask for confirmation. Pass `--yes` to skip the prompt. In non-interactive
-  use, `--yes` is required.
+- **Destructive commands** ask for confirmation. Pass `--yes` or `-y` to skip the prompt. In
+  non-interactive use, `--yes` is required.
 - **Output** is written to standard output, and errors and warnings to standard error. When output
   is piped, tables are printed with one line per row and without truncation. `--json` prints one
   JSON value per line.
@@ -116,7 +116,8 @@ def command_manual() -> str:
     sections += ["## microos run", *program_section(run.parser())]
     sections += ["## microos dev", *program_section(dev.parser())]
     shared = [option for p in cli.commands["overview"].params if (option := option_of(p))]
-    sections += command_sections("microos", cli, shared)
+    confirmation = ("--yes -y", "Don't ask for confirmation.")  # The conventions explain it.
+    sections += command_sections("microos", cli, [*shared, confirmation])
     return COMMANDS.format(shared=table(shared), commands="\n\n".join(sections))
 
 

@@ -31,9 +31,6 @@ SECTION = """\
 
 {introduction}
 
-Each heading links to the source, which has the full docstrings. The documentation site
-(`make site`) shows them in place of the `:::` lines at the end.
-
 {entries}
 
 <!-- End of checkout only. -->
@@ -125,8 +122,8 @@ def _string_in(statement: ast.stmt | None) -> str:
     return ""
 
 
-def _class_stub(kind: type) -> str:
-    """Return a class with its public attributes, including the inherited ones."""
+def _attributes(kind: type) -> dict[str, list[Definition]]:
+    """Return the definitions of a class's attributes, including the inherited ones."""
     found: dict[str, list[Definition]] = {}
     for base in filter(is_ours, kind.__mro__):
         module = base.__module__
@@ -137,7 +134,12 @@ def _class_stub(kind: type) -> str:
                     inherited.setdefault(each.name, []).append(each)
         for name, definitions in inherited.items():
             found.setdefault(name, definitions)
+    return found
 
+
+def _class_stub(kind: type) -> str:
+    """Return a class with its public attributes, except those that a public base class lists."""
+    found = _attributes(kind)
     public = set(members(kind))
     if missing := public - found.keys():
         raise ValueError(f"{kind.__name__} doesn't declare the attributes {sorted(missing)}")
@@ -146,10 +148,28 @@ def _class_stub(kind: type) -> str:
     if "Args:" in "".join(docstrings):
         public.add("__init__")
 
-    parts = [_member(definitions) for name, definitions in found.items() if name in public]
-    if not parts:
-        return f"class {kind.__name__}: ..."
-    return f"class {kind.__name__}:\n" + textwrap.indent("\n\n".join(parts), INDENT)
+    bases = [base for base in kind.__bases__ if base in exports().values()]
+    header = f"class {kind.__name__}"
+    if bases:
+        header += f"({', '.join(base.__name__ for base in bases)})"
+    for base in bases:
+        public -= {name for name, each in _attributes(base).items() if each == found[name]}
+
+    shown = [definitions for name, definitions in found.items() if name in public]
+    if not shown:
+        return f"{header}: ..."
+    if kind.__module__.startswith("microos.settings"):
+        shown = [_without_field_docstrings(definitions) for definitions in shown]
+    parts = map(_member, shown)
+    return f"{header}:\n" + textwrap.indent("\n\n".join(parts), INDENT)
+
+
+def _without_field_docstrings(definitions: list[Definition]) -> list[Definition]:
+    """Leave the description of a setting to docs/reference/settings.md."""
+    return [
+        each if isinstance(each.statement, Function) else each._replace(docstring="")
+        for each in definitions
+    ]
 
 
 def _member(definitions: list[Definition]) -> str:
