@@ -4,7 +4,7 @@ name: microos
 
 services:
   prometheus:
-    image: prom/prometheus:v3.5.0
+    image: prom/prometheus:v3.13.7
     command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus]
     user: "65534:65534"
     restart: unless-stopped
@@ -13,7 +13,7 @@ services:
       - ./prometheus:/etc/prometheus:ro
       - prometheus:/prometheus
   grafana:
-    image: grafana/grafana:12.1.0
+    image: grafana/grafana:13.4.1
     restart: unless-stopped
     environment:
       GF_SECURITY_ADMIN_PASSWORD: ${GRAFANA_PASSWORD:?choose one and put it in deploy/.env}

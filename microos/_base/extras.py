@@ -8,31 +8,31 @@ directory and regardless of how microos was installed.
 from __future__ import annotations
 
 REQUIREMENTS = {
-    "auth": ["joserfc>=1", "zxcvbn>=4.5"],
+    "auth": ["joserfc>=1.8", "zxcvbn>=4.5"],
     "cachelib": ["cachelib>=0.13"],
     "cassandra": ["cassandra-driver>=3.29.2"],
     "channels": ["channels>=4.2.2"],
-    "cli": ["click>=8.1", "rich>=14"],
-    "codegen": ["datamodel-code-generator>=0.118", "black>=25", "isort>=6"],
+    "cli": ["click>=8.3.3", "rich>=14"],
+    "codegen": ["datamodel-code-generator>=0.118", "black>=26.3.1", "isort>=6"],
     "cron": ["cronsim>=2.7", "tzdata>=2024.1"],
-    "dev": ["watchfiles>=1", "werkzeug>=3"],
-    "django": ["django>=5.2"],
+    "dev": ["watchfiles>=1", "werkzeug>=3.1.9"],
+    "django": ["django>=5.2.20"],
     "django-tasks": ["django-tasks>=0.12"],
     "elasticsearch": ["elasticsearch>=7.17"],
-    "fastapi": ["fastapi>=0.115"],
-    "flask": ["flask>=3"],
-    "http": ["anyio>=4", "starlette>=0.40", "uvicorn>=0.30", "cloudevents>=2.2"],
+    "fastapi": ["fastapi>=0.135", "starlette>=1.11.2"],
+    "flask": ["flask>=3.1.3"],
+    "http": ["anyio>=4.17", "starlette>=1.11.2", "uvicorn>=0.30", "cloudevents>=2.2"],
     "httpx": ["httpx>=0.27"],
     "kafka": ["confluent-kafka>=2.6"],
     "limits": ["limits>=5"],
     "memcached": ["pymemcache>=4"],
-    "mysql": ["pymysql>=1.2", "sqlalchemy>=2.0.41"],
+    "mysql": ["pymysql>=1.2.4", "sqlalchemy>=2.0.41"],
     "opensearch": ["opensearch-py>=2.8"],
     "otel": ["opentelemetry-sdk>=1.28", "opentelemetry-exporter-otlp-proto-http>=1.28"],
     "postgresql": ["psycopg[binary]>=3.2", "sqlalchemy>=2.0.41"],
     "pydantic": ["pydantic>=2.11"],
     "redis": ["redis>=6.1"],
-    "requests": ["requests>=2.32"],
+    "requests": ["requests>=2.33"],
     "sql": ["sqlalchemy>=2.0.41"],
     "yaml": ["pyyaml>=6"],
 }
@@ -43,6 +43,8 @@ def extra_of(error: ImportError) -> str | None:
     """Return the extra that provides the module that failed to import, if any."""
     cause = error.__cause__ if isinstance(error.__cause__, ImportError) else error
     package = (cause.name or "").partition(".")[0].replace("_", "-")
+    if package == "starlette":
+        return "http"  # The `fastapi` extra lists it only to exclude unsafe versions.
     # Prefer the smallest extra, because several include SQLAlchemy.
     for extra, requirements in sorted(REQUIREMENTS.items(), key=lambda each: len(each[1])):
         if package and any(requirement.startswith(package) for requirement in requirements):

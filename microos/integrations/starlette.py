@@ -134,7 +134,6 @@ class _Installation:
         layers = app.user_middleware  # The outermost comes first.
         if layers:
             layers.append(Middleware(_ErrorMiddleware))
-        # Starlette 0.40 passes `app` by keyword, so positional arguments would collide with it.
         node_layer = Middleware(_NodeMiddleware, installation=self, serves_health=serves_health)
         layers.insert(0, node_layer)
         if all(layer.cls is not AsgiTracingMiddleware for layer in layers):  # type: ignore[comparison-overlap]

@@ -206,7 +206,8 @@ async def test_a_missing_optional_package_is_reported() -> None:
 
     assert ended.returncode == 2
     assert ended.stderr == (
-        b"microos: this command requires the `cli` extra; run pip install 'click>=8.1' 'rich>=14'\n"
+        b"microos: this command requires the `cli` extra; "
+        b"run pip install 'click>=8.3.3' 'rich>=14'\n"
     )
 
 
