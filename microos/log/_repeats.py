@@ -76,6 +76,7 @@ class _Repetitions:
         vars(self.latest).update(msg=message, args=(), exc_info=None, exc_text="", stack_info=None)
 
     def take_summary(self) -> logging.LogRecord | None:
+        """Return the latest suppressed record with the count added, if any, and start over."""
         summary = self.latest
         if summary is not None:
             message = message_of(summary)

@@ -149,7 +149,10 @@ class MetricGathering:
     async def _rows_to_show(
         self, reports: list[MetricReport], absent: list[GossipMember], *, has_ledger: bool
     ) -> tuple[list[MetricRow], bool]:
-        """Return the report's rows, and whether their series have been stored as seen."""
+        """Return the report's rows, and whether their series have been stored as seen.
+
+        A series that is new to Prometheus is shown as 0 once (see `_start_at_zero`).
+        """
         # If a node has shown Prometheus values that it couldn't store, the ledger is behind, and
         # Prometheus takes any step back from what it has already seen for a counter reset.
         is_behind = self._is_for_prometheus and any(each.has_unrecorded_scrape for each in reports)
@@ -163,7 +166,7 @@ class MetricGathering:
         # This isn't a source of metrics, so its outcome stays out of `_states`.
         zeroed = await self._try(self._deadline, self._start_at_zero, totals, scraped)
         if zeroed is None:
-            # The next scrape would take the same series for new, and they must not stay at 0.
+            # Show the real values. Unless stored as seen, a series would be 0 in every scrape.
             return totals, False
         return zeroed, True
 

@@ -474,9 +474,9 @@ def service_total(parts: Mapping[str, CallStatistics]) -> CallStatistics:
     sent = CallStatistics()
     served = CallStatistics()
     for name, calls in parts.items():
-        if " " in name:
+        if " " in name:  # An HTTP route, as its server measured it.
             served.add(calls)
-        elif name.endswith(".*"):
+        elif name.endswith(".*"):  # All HTTP requests, as their callers measured them.
             sent.add(calls)
         else:
             total.add(calls)

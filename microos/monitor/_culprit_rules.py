@@ -58,7 +58,8 @@ def blame_culprits(findings: list[Finding], snapshot: ClusterSnapshot) -> list[F
 def _blame_outages(findings: list[Finding], snapshot: ClusterSnapshot) -> list[Finding]:
     """Fold the error rates of a service's callers into the finding that shows it to be down."""
     error_rates = {each.subject: each for each in findings if each.check == "error_rate"}
-    # A service whose dead instances are still listed only has an error rate to show for it.
+    # `causes` has that finding for each service, and later lines override earlier ones. While a
+    # service's dead instances are still listed, its own error rate has to serve as the finding.
     unresponsive = {each.subject for each in findings if each.check in UNRESPONSIVE_CHECKS}
     unresponsive |= {each.name for each in snapshot.outages if each.kind == "service"}
     causes = {name: each for name, each in error_rates.items() if name in unresponsive}
@@ -78,8 +79,8 @@ def _blame_outages(findings: list[Finding], snapshot: ClusterSnapshot) -> list[F
     remaining = [each for each in findings if each not in folded]
     for cause in dict.fromkeys(causes.values()):
         services = [service for service, each in causes.items() if each == cause]
-        own = [error_rates[each] for each in _victims((), set(victims), snapshot, down=services)]
-        remaining[remaining.index(cause)] = _with_victims(cause, own)
+        rates = [error_rates[each] for each in _victims((), set(victims), snapshot, down=services)]
+        remaining[remaining.index(cause)] = _with_victims(cause, rates)
     return remaining
 
 
@@ -115,6 +116,7 @@ def _rollback_finding(rollback: Rollback, instances: Sequence[Instance]) -> Find
 
 
 def _ejected(snapshot: ClusterSnapshot, rolled_back: Sequence[_Culprit]) -> Iterator[_Culprit]:
+    """Yield each service's ejected instances, except those that a rollback already reports."""
     ejections: dict[tuple[str, str], list[Ejection]] = {}
     for caller in snapshot.nodes:
         for each in caller.symptoms.ejections:
@@ -185,6 +187,8 @@ def _victims(
         down: The services that are at fault as a whole.
     """
     victims: list[str] = []
+    # A service is a victim if the errors that it has received explain enough of its own. Its
+    # callers may be victims in turn, so repeat until no more are found.
     while newly_explained := [
         service
         for service in sorted(failing.difference(victims))
@@ -206,7 +210,7 @@ def _received_errors(
         calls = within(series, snapshot.time, WINDOW_MAX)
         if instance in names:
             errors += calls.errors + calls.rejections  # Arguments that don't fit are rejected.
-        elif instance.partition("@")[0] in victims:
+        elif instance.partition("@")[0] in victims:  # That part is its service.
             errors += calls.errors
     return errors
 

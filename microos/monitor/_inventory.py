@@ -304,7 +304,7 @@ class Inventory:
         self._kernel.tasks.spawn(self._report_replaced_history)
 
     async def _report_replaced_history(self) -> None:
-        """Tell the voters, who can't know what they have forgotten."""
+        """Record in the log that the voters have lost changes, which they can't know themselves."""
         kernel = self._kernel
         reason = f"{kernel.name} had applied changes that the voters no longer have"
         report = ReplacedHistory(kernel.state_machines.forked_at, self._clock.wall(), reason)

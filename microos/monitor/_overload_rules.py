@@ -64,11 +64,11 @@ def blame_bottlenecks(findings: list[Finding], snapshot: ClusterSnapshot) -> lis
     explained = current.symptoms() | _CallGraph(snapshot, WINDOW_MAX).symptoms()
     blamed = [each for each in findings if (each.check, each.subject) not in explained]
 
-    shed_for: dict[str, _Calls] = {}
+    shed_by_bottleneck: dict[str, _Calls] = {}
     for service, calls in current.shedding.items():
-        shed_for.setdefault(current.chain(service)[-1], {}).update(calls)
+        shed_by_bottleneck.setdefault(current.chain(service)[-1], {}).update(calls)
 
-    for bottleneck, calls in shed_for.items():
+    for bottleneck, calls in shed_by_bottleneck.items():
         finding = _finding(bottleneck, calls, snapshot)
         cpu = next((each for each in blamed if each.check == "cpu_starved"), None)
         if cpu is not None and _hosts(bottleneck, snapshot) & snapshot.shortages.keys():
@@ -96,9 +96,11 @@ class _CallGraph:
                     self.shedding.setdefault(service, {})[name] = calls
 
     def _by_service(self, histories: Iterable[Mapping[str, Series]]) -> dict[str, _Calls]:
+        """Add up the calls within the window, by service and then by endpoint or HTTP route."""
         services: dict[str, _Calls] = {}
         for history in histories:
             for name, series in sorted(history.items()):
+                # A name is either `SERVICE METHOD ROUTE` or `SERVICE.FUNCTION`.
                 service = name.partition(" ")[0] if " " in name else service_of(name)
                 calls = services.setdefault(service, {}).setdefault(name, CallStatistics())
                 calls.add(within(series, self._snapshot.time, self._window))
@@ -125,19 +127,21 @@ class _CallGraph:
         """Return whether a service is slow because of the calls that it has `sent` to `callee`."""
         received = self._received.get(service, {})
         delayed = self.shedding.get(service, received)
-        is_shed = callee in self.shedding and service_total(sent).shed > 0
-        if is_shed and service not in self._sent(callee):
+        callee_sheds = callee in self.shedding and service_total(sent).shed > 0
+        if callee_sheds and service not in self._sent(callee):
             return True
         # Services that share a process seem to call each other, but the outer call takes longer.
         if service_total(sent).durations.mean > service_total(delayed).durations.mean:
             return False
-        # We don't know which endpoint made the calls, so allow for the time of the healthy ones.
-        return is_shed or _seconds(sent) > _seconds(received) - _seconds(delayed) / 2
+        # The calls must explain over half of the delayed endpoints' time. We don't know which
+        # endpoint made them, so assume that they fill all of the other endpoints' time first.
+        return callee_sheds or _seconds(sent) > _seconds(received) - _seconds(delayed) / 2
 
     def symptoms(self) -> set[tuple[str, str]]:
         """Return the check and the subject of each finding that overload would explain."""
         overloaded = {each for service in self.shedding for each in self.chain(service)}
         victims: set[str] = set()
+        # A victim passes errors on to its own callers, so repeat until no more are found.
         while overloaded and (
             found := {
                 service
@@ -154,9 +158,11 @@ class _CallGraph:
         received = self._received[service]
         if not service_total(received).errors:
             return False
-        # An endpoint with a queue has some timeouts, but one beside it may really be broken.
+        # Endpoints with a queue are expected to time out. The others may really be broken, so their
+        # errors must be matched by errors that the service has received from `causes`.
         queued = set(self.shedding.get(service, ()))
-        if service in causes and not queued:  # Its callers shed for it.
+        if service in causes and not queued:
+            # Only its callers shed, so assume that the queue is at its busiest endpoint.
             busiest = max(received, key=lambda name: _seconds({name: received[name]}))
             if not _is_broken(received[busiest]):
                 queued.add(busiest)

@@ -117,6 +117,8 @@ def _merge(traffic: ClusterTraffic) -> RecentCalls:
 
 
 def _by_caller(traffic: ClusterTraffic, wanted: str) -> dict[str, dict[str, Series]]:
+    """Return the series of the `wanted` kind, such as "rpc", by caller and then by target."""
+
     def key(caller: str, kind: str, name: str) -> tuple[str, str] | None:
         return (caller, name) if kind == wanted else None
 

@@ -141,6 +141,7 @@ class Readiness(msgspec.Struct, frozen=True):
 
 
 def _check_result_of(registration: Registration, *, is_stale: bool) -> CheckResult:
+    """Present a registered server's health as the result of its TTL check or HTTP check."""
     name = "ttl" if registration.ttl else "http"
     stale_note = f"it was {registration.state} when this node lost contact with the leader"
     return CheckResult(

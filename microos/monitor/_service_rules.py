@@ -129,6 +129,7 @@ def _crash_loop(
     times: list[float],
     advice: str,
 ) -> Iterator[Finding]:
+    """Report repeated crashes, unless they have stopped. `times` has the latest crash first."""
     latest_crash = times[0]
     first_crash = times[-1]
     if len(times) >= CRASHES_MIN and snapshot.time - latest_crash < CRASH_QUIET_PERIOD:

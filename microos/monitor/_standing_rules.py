@@ -56,7 +56,10 @@ def check_splits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 
 def check_last_resort(snapshot: ClusterSnapshot) -> Iterator[Finding]:
-    """Report work that runs on unfit instances, because no better one declares it."""
+    """Report work that runs on unfit instances, because no better one declares it.
+
+    An instance is unfit if its rank is above 0. Each bit of the rank is one of the `_CAUSES`.
+    """
     unfit: dict[str, dict[str, int]] = {}  # The ranks above 0, by service and node name.
     for instance, standing in snapshot.standings:
         if standing.rank and not instance.is_registered:

@@ -367,7 +367,11 @@ class CoordinatorDeduplicator:
             self._evict_outcomes(now)
 
     def _evict_outcomes(self, now: float) -> None:
-        """Drop the outcomes that are too old or too many. The watermarks keep that safe."""
+        """Drop the outcomes that are too old or too many.
+
+        Each sender's highest dropped request number is kept as its watermark, so that a late
+        duplicate isn't taken for a new request and executed again.
+        """
         while self._outcomes:
             ended_at, _ = next(iter(self._outcomes.values()))
             if len(self._outcomes) <= limits.KV_OUTCOMES_MAX and now < ended_at + OUTCOME_TTL:

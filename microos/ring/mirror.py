@@ -58,7 +58,7 @@ def changes_in(store: EntryStore) -> dict[bytes, bytes | None]:
     assert store.unpublished is not None
     changes: dict[bytes, bytes | None] = {}
     for name, slot in store.unpublished.items():
-        if name.startswith(SEPARATOR):
+        if name.startswith(SEPARATOR):  # Only a `watermark_name` does.
             changes[name] = store.gc_watermark(slot)
         else:
             changes[name] = store.entries_by_name(slot).get(name)
@@ -66,7 +66,7 @@ def changes_in(store: EntryStore) -> dict[bytes, bytes | None]:
 
 
 def contents_of(store: EntryStore) -> Iterator[dict[bytes, bytes]]:
-    """Yield everything in small batches. The store may change between one and the next."""
+    """Yield the values, tombstones and watermarks in batches. The store may change in between."""
     # A B-tree is built several times faster, and with fuller pages, in the order of its keys.
     last_name = b""
     while names := store.scan(b"", last_name, BATCH_NAMES):

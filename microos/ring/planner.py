@@ -332,7 +332,10 @@ class RingPlanner:
         return _EpochPlan(members, departed)
 
     def _with_stopping_owner(self, last: RingMember) -> tuple[RingMember, ...]:
-        """Return `last` and an owner that is still running, or no members if there is none."""
+        """Add a stopping owner to the ring's `last` member, so that it isn't the sole owner.
+
+        If no other owner is still running, return no members, which leaves the ring unchanged.
+        """
         previous = {member.node_id: member for member in self._state.members}
         running = []
         for view in self._views.values():

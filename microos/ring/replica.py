@@ -373,6 +373,7 @@ class Replica:
         return self._respond(code | rejection.code, now, rejection.newer_header, rejection.promised)
 
     def _write_guess(self, request: GuessedWriteRequest, now: float) -> ReplicaResponse:
+        """As the sole owner, store a write whose sender has guessed the version, if it's newer."""
         slot = request.slot
         name = request.name
         ring_status = self._ring_status(slot, request.revision)

@@ -237,7 +237,11 @@ class EntryStore:
         return self.has_room(slot, name, entry)
 
     def _least_recently_used(self) -> tuple[bytes, int]:
-        """Return the name and slot to evict. A read from the mirror earns a second chance."""
+        """Return the name and slot of the value to evict.
+
+        Reads from the mirror (`mirror.py`) bypass our LRU order, so a value that was read there
+        moves to the back instead.
+        """
         if self.was_read_elsewhere is not None:
             for _ in range(SECOND_CHANCES_MAX):
                 oldest = next(iter(self._evictable))

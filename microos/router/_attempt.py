@@ -172,7 +172,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         self._backlog.overflowed(now, was_shed=was_shed)
         self._endpoint.overloaded[self.node_id] = self._backlog
         if self.instance.cluster:
-            # The other forwarders lead to the same queue, and would waste the call's only retry.
+            # Avoid every way into that cluster. They all lead to the same queue, and would waste
+            # the call's only retry.
             for each in self._endpoint.service.places.get(self._candidate.place, ()):
                 self._endpoint.overloaded[each.node_id] = self._backlog
         self.record_duration(error, now)
@@ -186,7 +187,11 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self.record_duration(BaseException(), now)  # The metrics show it as cancelled.
 
     def missed_short_deadline(self, now: float) -> None:
-        """Record a timeout that was too short to count against the circuit."""
+        """Record a timeout that was too short to count against the circuit.
+
+        It still counts for outlier detection if calls usually finish in that time, and this one
+        wasn't waiting in a queue.
+        """
         endpoint = self._endpoint
         is_usually_enough = now - self.since >= endpoint.fair_timeout(is_imposed=False)
         if not (endpoint.averages.latency and is_usually_enough) or self.is_queued(now):
@@ -260,7 +265,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         self.record_evidence(error, now)
 
     def record_evidence(self, error: MicroosError | None, now: float) -> None:
-        """Count an outcome for or against the instance and its version."""
+        """Count an outcome for or against the instance, its version, and its region or cluster."""
         endpoint = self._endpoint
         place = self._candidate.place
         is_compared = endpoint.outliers.probations or endpoint.service.splits
@@ -283,11 +288,13 @@ class RoutedAttempt(msgspec.Struct, eq=False):
     def _count_for_instance(
         self, evidence: Evidence, error: MicroosError | None, now: float
     ) -> None:
+        """Pass an outcome on to outlier detection, and report if that ejects the instance."""
         endpoint = self._endpoint
         outliers = endpoint.outliers
         node_id = self.node_id
         affinity = affinity_of(self._key, self._selector)
         if evidence == "works":
+            # A call that left our region was diverted, unless its key belongs there anyway.
             is_placed_by_key = self._key is not None and not self.instance.cluster
             is_diverted = self._candidate.place != HOME and not is_placed_by_key
             outliers.succeeded(node_id, affinity, self.since, now, is_diverted=is_diverted)
@@ -313,6 +320,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         return not is_pinned or len(endpoint.selected(selector)) > 1
 
     def _count_for_version(self, split: TrafficSplit, evidence: Evidence) -> None:
+        """Count an outcome for canary analysis, if the split chose the version at random."""
         endpoint = self._endpoint
         selector = self._selector
         if selector is None or selector.split != split.name:
@@ -389,7 +397,7 @@ def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
     if is_mismatch(error, endpoint):
         return "mismatch"
     if outcome_of(error) != FAILED:
-        return "works"
+        return "works"  # For example, the handler has rejected the request.
     if not _is_unavailable(error):
         return "fails"
     return "lost" if error.reason == "connection_lost" else "unavailable"

@@ -598,6 +598,7 @@ def _selector_for_stream(
     endpoint: RoutedEndpoint, selector: InstanceSelector | None
 ) -> InstanceSelector | None:
     """Keep a streaming call away from imported instances, or raise if there are no others."""
+    # Our own cluster's name is "" here.
     clusters = {each.cluster for each in endpoint.service.instances.values()}
     if not any(clusters):
         return selector

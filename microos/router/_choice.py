@@ -141,6 +141,7 @@ class SelectedInstance:
         return self.instance
 
     def _begin_attempt(self, parent: RemoteParent | None = None) -> RecordedSpan:
+        """Start timing the request, and return the span of the call that it belongs to."""
         endpoint = self._endpoint
         if self._span is None:
             self._span = self._routing.begin_call(endpoint, parent)
@@ -212,6 +213,7 @@ class SelectedInstance:
         self._span = None
 
     def _classify(self, error: BaseException) -> None:
+        """Note the outcome that an exception stands for, and whether the instance is to blame."""
         # The errors of httpx and Requests carry the response, and aiohttp's and urllib's mimic it.
         response = getattr(error, "response", error)
         status = getattr(response, "status_code", None) or getattr(response, "status", None)

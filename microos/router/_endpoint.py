@@ -81,7 +81,7 @@ def affinity_of(key: str | None, selector: InstanceSelector | None) -> str | Non
     Outlier detection needs this, because an instance that keeps getting one key's bad input would
     otherwise look broken.
     """
-    if key is None and selector is not None and "@" in selector.split:
+    if key is None and selector is not None and "@" in selector.split:  # `orders@tenant=acme`
         return selector.split
     return key
 
@@ -224,9 +224,10 @@ class RoutedEndpoint:
         return is_unknown or self.function in instance.endpoints
 
     def _may_serve(self, instance: Instance) -> bool:
-        """Keep registered servers away from RPC, and from everything unless they are passing.
+        """Return whether an instance can take this endpoint's calls. The function `*` means HTTP.
 
-        A critical one is no last resort, because its address may belong to a stranger by now.
+        A registered server only gets HTTP requests, and only while it is passing. A critical one is
+        no last resort, because its address may belong to a stranger by now.
         """
         if instance.cluster:
             return self.function != "*"  # Only calls cross between clusters, not HTTP requests.
@@ -280,6 +281,7 @@ class RoutedEndpoint:
     # What the instances declare.
 
     def _read_options(self) -> None:
+        """Cache the timeouts and the idempotence that the instances announce for this endpoint."""
         announced = self.service.options
         self._options: dict[str, EndpointOptions] = {
             each.node_id: announced[each.node_id].get(self.function, DEFAULT_OPTIONS)
@@ -489,7 +491,7 @@ class RoutedEndpoint:
         avoided: Collection[str],
         broken: Collection[str],
     ) -> Sequence[Candidate]:
-        """Narrow the candidates down to the nearest place that can take the call."""
+        """Narrow the candidates down to the nearest region or cluster that can take the call."""
         service = self.service
         for best in usable:  # This is the common case, which needs no distances.
             if best.place == HOME and not self._obstacle(now, key, avoided, broken, best):
@@ -501,9 +503,10 @@ class RoutedEndpoint:
 
         if key is None or service.instances[best.node_id].cluster:
             chosen = [each for each in usable if each.place == best.place]
-        else:  # A key reaches the same instance from every region.
+        else:  # A key reaches the same instance from every region of our own cluster ("").
             chosen = service.by_cluster(usable)[""]
-        # A call that has no choice isn't a trial, or bad ones could keep all others from returning.
+        # A call to a broken place uses up its next trial, but only if it could have gone elsewhere.
+        # Otherwise, bad calls that are tied to the place could keep all others from returning.
         has_choice = len(chosen) < len(usable) or selector is None or selector.may_go_anywhere
         if has_choice:
             self.broken_for(selector).chosen(best.place, now)
@@ -545,9 +548,9 @@ class RoutedEndpoint:
         """
         if not self.service.balancer.is_suspect(candidate, now):
             return False
-        overdue = now - candidate.distance - self.fair_timeout(is_imposed=True)
+        overdue_before = now - candidate.distance - self.fair_timeout(is_imposed=True)
         sent = [since for since, _ in candidate.calls.values()]
-        return not sent or any(candidate.reported_at <= since < overdue for since in sent)
+        return not sent or any(candidate.reported_at <= since < overdue_before for since in sent)
 
     def choose_with_room(
         self,
@@ -687,7 +690,7 @@ class RoutedEndpoint:
         tried: Mapping[str, bool],
         obstacle: Callable[[Candidate], int],
     ) -> tuple[Candidate, ...]:
-        """Return the imported instances, unless one with a share of the split can take the call."""
+        """Return other clusters' instances, if the split leaves none of ours to take the call."""
         if not selector.may_go_anywhere:
             return ()
         own = self.selected(selector if selector.is_binding else selector.fallback)

@@ -133,8 +133,9 @@ def _stored_parameters(constructor: object) -> list[str]:
         return []
     code = constructor.__code__
     attributes = [each.argval for each in get_instructions(code) if each.opname == "STORE_ATTR"]
+    # Python compiles the keyword names of a call into a constant tuple.
     keywords = [name for each in code.co_consts if isinstance(each, tuple) for name in each]
-    parameters = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
+    parameters = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]  # Skip `self`.
     return [name for name in parameters if name in attributes or name in keywords]
 
 
@@ -253,11 +254,12 @@ def _encode(kind: type[MicroosError], name: str, value: object) -> bytes:
 def _show(declared: Codec[Any], value: object, field: bytes) -> Any:
     """Return a field as plain JSON data without its secrets, given what `_encode` made of it."""
     if declared.declares_secrets and not field.startswith(WITH_TYPE):
-        return MASK
+        return MASK  # It doesn't fit its type, which is what says where the secrets are.
     codec = declared if field.startswith(WITH_TYPE) else UNTYPED
     secrets = codec.secrets_in(value)
     if not all(isinstance(secret, str) for secret in secrets):
         return MASK  # It would have another form in JSON, where we couldn't find it.
+    # Mark the encoding, without its prefix byte, only to learn from the marker what to mask.
     digests, _ = split_marker(add_marker(field[1:], secrets))
     return mask(msgspec.json.decode(codec.render(value, "")), digests)
 
@@ -332,16 +334,20 @@ def _application_classes() -> list[type[MicroosError]]:
     for kind in filter(_is_application_class, _subclasses(MicroosError)):
         if not _is_combined(kind):
             # `dataclass(slots=True)` replaces its class with a copy, and the original lingers.
+            # Both share their `__dataclass_params__`, so with that key only the copy is kept.
             classes[vars(kind).get("__dataclass_params__", kind)] = kind
     return list(reversed(classes.values()))
 
 
 def _misfit(kind: type[MicroosError], received: MicroosError) -> tuple[bool, int, bool]:
-    """Rank the classes of one name. The first supplies the methods and the types of the fields."""
+    """Return a sort key for classes of one name, which is lowest for the most like the sender's.
+
+    That class supplies the error's methods and the types of its fields.
+    """
     sent = set(filter(_is_public, vars(received)[RECEIVED].fields))
-    is_copy = _path(kind) != vars(received)[RECEIVED].path
+    has_other_path = _path(kind) != vars(received)[RECEIVED].path
     return (
-        is_copy,
+        has_other_path,
         len(sent.symmetric_difference(declared_fields(kind))),
         kind.reason != received.reason,
     )
@@ -378,6 +384,7 @@ def _covering_class(classes: tuple[type[MicroosError], ...]) -> type[MicroosErro
 
 
 def _combine(first: type[MicroosError], second: type[MicroosError]) -> type[MicroosError]:
+    """Return a subclass of both classes that looks like the first, reusing any earlier one."""
     for existing in first.__subclasses__():
         if _is_combined(existing) and existing.__bases__ == (first, second):
             return existing

@@ -201,6 +201,7 @@ def _endpoint_demotions(endpoint: RoutedEndpoint, candidate: Candidate, now: flo
 
 
 def _outlier_demotions(outliers: Outliers, node_id: str, now: float) -> Demotions:
+    """Yield each reason why outlier detection gives an instance fewer calls."""
     if node_id in outliers.reported:
         yield Demotion.REPORTED, "ejected by several other nodes, because it fails their calls"
     probation = outliers.probations.get(node_id)

@@ -175,7 +175,7 @@ class HttpCall:
         if self.has_body_failed:
             self._choice._is_excused = True
         elif self._was_never_sent(error) or self._is_ordinary():
-            pass
+            pass  # The request can't be the cause, so the error counts.
         elif is_timeout(error) and is_network_error(error):
             # The instance either hangs, or is waiting for a body that was shorter than announced.
             # Only a comparison with its peers can tell which.

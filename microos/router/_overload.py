@@ -54,9 +54,9 @@ class InstanceQueue:
             self._avoided_until = min(self._avoided_until, now + AVOIDANCE.initial)
 
     def overflowed(self, now: float, *, was_shed: bool) -> None:
-        """Record a call that was shed, or else timed out in the queue."""
+        """Avoid the instance for a while, because a call was shed or timed out in its queue."""
         if not was_shed:
-            # Timeouts are old news, and the queue may be empty by the time that the last arrives.
+            # Don't back off further. Timeouts arrive late, so the queue may be empty by now.
             self._avoided_until = max(self._avoided_until, now + AVOIDANCE.initial)
             return
         self._shed_at = now

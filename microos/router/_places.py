@@ -69,7 +69,8 @@ class BrokenPlaces:
 
     def draw_avoided(self, now: float) -> Collection[str]:
         """Return the broken places, except those for which one call may be a trial."""
-        # At low traffic a trial is always due, which mustn't give back all of the calls.
+        # Only some calls take a trial that is due. At low traffic one is always due, so a broken
+        # place would otherwise get every call.
         return [
             place
             for place, streak in self.streaks.items()

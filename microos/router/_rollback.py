@@ -118,6 +118,7 @@ class CanaryAnalysis:
             if comparison is None:
                 continue
             own = comparison.own
+            # Count shed calls as the only failures, so that the test for failure rates applies.
             own.add(Tally(interval.own.calls, failures=interval.own.shed))
             comparison.peers.add(interval.peers)
             if is_lasting and interval.own.shed and comparison.is_worse(SIGNIFICANCE):

@@ -155,7 +155,10 @@ class RoutedService:
             endpoint.sync([*removed, *recovered])
 
     def _starts_afresh(self, instance: Instance) -> bool:
-        """Return whether an instance is reachable again, or another server has taken its ID."""
+        """Return whether an instance's past failures no longer say anything about it.
+
+        That is so once it has recovered from an outage, or another server has taken its ID.
+        """
         before = self.instances.get(instance.node)
         if before is None or before is instance:
             return False
@@ -174,7 +177,7 @@ class RoutedService:
         shortest = inf
         for each in self.places.get(place, ()):
             instance = self.instances[each.node_id]
-            # A client without services only probes a few members.
+            # Fall back on what calls measured, since a client without services probes few members.
             probed = instance.latency if instance.cluster else self.round_trip(each.node_id)
             shortest = min(shortest, probed or each.round_trip)
         return shortest if shortest < inf else 0.0

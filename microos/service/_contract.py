@@ -67,17 +67,17 @@ class _ContractBuilder:
         }
 
     def _function(self, endpoint: Endpoint) -> Schema:
-        """Return an endpoint's own schema, having moved its definitions and errors to the top."""
+        """Return an endpoint's schema, and move its `$defs` and errors to the contract's own."""
         described: Schema = msgspec.json.decode(endpoint.schema)
         del described["title"]
-        own = described.pop("$defs")
+        definitions = described.pop("$defs")
         if endpoint.is_task:
             described.pop("rendered", None)
         for key in SCHEMA_KEYS:
             if key in described:
-                described[key] = self._definitions.adopt(described[key], own)
+                described[key] = self._definitions.adopt(described[key], definitions)
         for name, error in described.pop("errors", {}).items():
-            error["fields"] = self._definitions.adopt(error["fields"], own)
+            error["fields"] = self._definitions.adopt(error["fields"], definitions)
             if self._errors.setdefault(name, error) != error:
                 raise ValueError(
                     f"{endpoint.name}: another endpoint declares a different error named {name!r}, "
@@ -101,7 +101,7 @@ class _ContractBuilder:
         durable = self._service._durable_subscriptions.get(subscriber.function)
         subscription = durable or self._service._subscriptions[subscriber.function]
         described = msgspec.json.decode(subscriber.schema)
-        value = described["arguments"]["prefixItems"][0]
+        value = described["arguments"]["prefixItems"][0]  # The handler's first parameter.
         del value["title"]
         return {
             "topics": sorted(subscription.patterns),

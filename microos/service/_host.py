@@ -150,6 +150,7 @@ class ServiceHost:
         self._announce()
 
     async def _start_postponed_hooks(self) -> None:
+        """Run the lifespan hooks once the cluster's state arrives. Stop the node if one fails."""
         shutdown = self._kernel.shutdown
         try:
             with shutdown.leases.stopping.cancels():
@@ -263,7 +264,7 @@ class ServiceHost:
             # The node has accepted the message, so nobody would send it again.
             with self._kernel.shutdown.leases.stopping.cancels():
                 await self.serving.wait()
-        elif self._lifespans is None:
+        elif self._lifespans is None:  # Without hooks, only the cluster's state is missing.
             await readiness.state_due.wait()
         if self.serving.is_set():
             return

@@ -1070,6 +1070,7 @@ def external_servers(services: Iterable[Service]) -> list[Registration]:
 
 
 def _announced_options(service: Service) -> dict[str, EndpointOptions]:
+    """Return the options that callers need to know, for the endpoints that change any."""
     announced = {}
     for endpoint in service._endpoints.values():
         timeout = None if endpoint.timeout is None else float(endpoint.timeout)

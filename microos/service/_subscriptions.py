@@ -155,6 +155,7 @@ class HttpSubscriptions:
                 await self._changed.wait()
 
     def _reconcile(self) -> None:
+        """Start and stop consumers to match the registrations, and log each new problem once."""
         problems: set[tuple[str, str]] = set()
         wanted = self._wanted(problems)
         for declared in [each for each in self._running if each not in wanted]:

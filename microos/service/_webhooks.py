@@ -106,6 +106,10 @@ class WebhookForwarder:
         self._warned_at = -inf
 
     def set_recipients(self, recipients: Sequence[Recipient]) -> None:
+        """Group the usable recipients by owner, so that an event is authorized once per owner.
+
+        Each owner's first recipient, usable or not, is kept as the example to authorize.
+        """
         self._by_owner = {}
         for recipient in recipients:
             registration, _ = recipient
@@ -147,8 +151,8 @@ class WebhookForwarder:
     def _readers_of(self, record: EventRecord) -> dict[str, Recipient] | None:
         """Return the usable recipients that may read an event, or None to skip it.
 
-        Only a wildcard's event can be skipped, and `may_read` then logs the denial. An owner who
-        has lost the subscription itself has no say, so an empty result makes the event wait.
+        It is skipped if all owners are denied its topic, which only happens with a wildcard. Owners
+        who may no longer subscribe at all don't count. An empty result makes the event wait.
         """
         readers: dict[str, Recipient] = {}
         verdicts = set()

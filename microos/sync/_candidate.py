@@ -53,7 +53,7 @@ class ElectionCandidate:
 
     async def wait_for_rivals(self) -> None:
         """Wait while a better instance is out of the queue only because it is between two runs."""
-        while self.rank:
+        while self.rank:  # No rank is better than 0.
             self.note_rivals()
             better = self._eligibility.better_nodes(self._service)
             if self.is_outranked() or self._rivals.keys().isdisjoint(better):

@@ -177,6 +177,7 @@ class LeaderTasks:
         lease: Lease | None = None
 
         def review() -> None:
+            """Queue again if our rank has changed, or stop leading if a better node waits."""
             if lease is None and candidate.rank != election._rank:
                 term.has_yielded = True
                 queueing.cancel()  # The leader must see our new rank.

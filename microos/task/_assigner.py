@@ -39,23 +39,24 @@ class Assigner:
         # The function whose last assignment is the oldest is at the top of the heap.
         order = [(turns[name].last_fence, name) for name in sorted(self.assignable())]
         heapify(order)
-        passed: list[str] = []
+        stalled: list[str] = []
         while order and not self._entry.has_worked_enough:
             _, name = order[0]
             if self._assign_next(name):
                 heapreplace(order, (turns[name].last_fence, name))
             else:
                 heappop(order)
-                passed.append(name)
+                stalled.append(name)
         self._assign_urgent_ahead()
         self._assign_ahead()
         self._tasks.changed_queues.clear()
 
-        for name in passed:
+        for name in stalled:
             if name in self._tasks.queues:
                 self._workers.state.stalled[name] = self._stalled_until(name)
             if order:
-                # It goes to the back, or it could use up the budget of every command.
+                # The budget ran out before the others were done. Move this function to the back,
+                # or its futile tries could use up the budget of every command.
                 turns[name].last_fence = self._entry.next_serial()
 
     def _assign_urgent_ahead(self) -> None:
@@ -98,7 +99,10 @@ class Assigner:
         self._asked_ahead.clear()
 
     def _would_starve_others(self, session: int) -> bool:
-        """Return whether another function needs one of this worker's children to become free."""
+        """Return whether another function needs one of this worker's child processes to be free.
+
+        None would become free as long as we kept assigning tasks ahead.
+        """
         functions = self._workers.state.workers[session].registration.functions
         self._entry.work += len(functions)
         return any(
@@ -111,6 +115,7 @@ class Assigner:
         )
 
     def _assign_next_ahead(self, name: str, session: int) -> bool:
+        """Assign a function's next task to a busy worker, and return whether that was possible."""
         head = self._head_of_queue(name)
         if head is None or name not in self._workers.offers:
             return False

@@ -37,6 +37,7 @@ def frame(message: object) -> bytes:
 
 
 def take_frame(buffer: bytearray) -> bytes | None:
+    """Remove the first message from the buffer and return it, or None if it is incomplete."""
     if len(buffer) < LENGTH.size:
         return None
     end = LENGTH.size + LENGTH.unpack_from(buffer)[0]

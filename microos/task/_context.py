@@ -50,7 +50,7 @@ task_caller = ContextVar("caller", default=None)
 def in_task_thread(
     function: Callable[..., Any], in_worker_thread: Callable[..., Awaitable[Any]]
 ) -> Callable[..., Awaitable[Any]]:
-    """Wrap a `def` task, so that `task_caller` runs it if there is one."""
+    """Wrap a `def` task to run in a child process's main thread, or else in a worker thread."""
 
     async def run(*arguments: Any) -> Any:
         call = task_caller.get()
@@ -78,19 +78,23 @@ def in_task_context(
 
 
 def origin_of_app(app: object) -> AppOrigin | None:
-    """Tell from the stack how an application is being created, if that can be repeated."""
+    """Tell from the stack how an application is being created, if that can be repeated.
+
+    A module that is being imported comes first, and so does a script that holds the application.
+    Otherwise it is the outermost factory: a function that holds it, but not as a parameter.
+    """
     origin = None
     for frame, _ in walk_stack(sys._getframe()):
         module = frame.f_globals.get("__name__", "")
         arguments = inspect.getargvalues(frame)
-        holders = {name for name, value in list(arguments.locals.items()) if value is app}
+        app_variables = {name for name, value in list(arguments.locals.items()) if value is app}
         if frame.f_code.co_name != "<module>":
-            if holders and holders.isdisjoint(arguments.args):
+            if app_variables and app_variables.isdisjoint(arguments.args):
                 origin = _factory_call(frame) or origin
         elif module != "__main__" and frame.f_globals.get("__spec__") is not None:
             return AppOrigin(module)
         else:  # This is either the server's program, or the application's script.
-            return AppOrigin(module) if holders and module == "__main__" else origin
+            return AppOrigin(module) if app_variables and module == "__main__" else origin
     return origin
 
 

@@ -53,7 +53,7 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
 
 
 def _keeps_native_threads() -> bool:
-    """Look for up to a second, because a thread exits only some time after it has been joined."""
+    """Return whether other threads remain after a second. Even a joined one takes time to exit."""
     for _ in range(100):
         usage = platform.process_usage()
         if usage is None or usage.threads <= 1:
@@ -63,6 +63,7 @@ def _keeps_native_threads() -> bool:
 
 
 def _survives_fork() -> bool:
+    """Return whether a trial fork gets through the application's fork hooks without hanging."""
     ours, theirs = socket.socketpair()
     with warnings.catch_warnings(action="ignore"):  # Python warns about native threads.
         pid = os.fork()
@@ -71,7 +72,7 @@ def _survives_fork() -> bool:
     theirs.close()
     ours.settimeout(FORK_TIMEOUT)
     try:
-        return ours.recv(1) == b""
+        return ours.recv(1) == b""  # The copy's exit closes the other end.
     except TimeoutError:
         os.kill(pid, signal.SIGKILL)
         return False
@@ -81,7 +82,10 @@ def _survives_fork() -> bool:
 
 
 def serve_forks(requests: socket.socket) -> list[int] | None:
-    """Return a request's descriptors in each copy, and None in the server once the pool is gone."""
+    """Fork once for each request from the pool.
+
+    Each copy returns its request's descriptors. The server returns None once the pool is gone.
+    """
     flush_output()
     gc.freeze()  # A collection would write to every object, and so unshare its page.
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())

@@ -195,6 +195,7 @@ class TaskEndpoint(Endpoint):
         return values
 
     def _report_unknown_fields(self, body: bytes, values: tuple[Any, ...]) -> None:
+        """Note a warning if a task that was declined before now runs with some fields ignored."""
         running = running_attempt.get()
         if running is None or not running.was_declined:
             return  # The check encodes the arguments again, which most tasks needn't pay for.

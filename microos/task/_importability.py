@@ -79,6 +79,7 @@ def check_for_test(
     """Raise the `SettingsError` that production would, although a test runs tasks in threads."""
     for service in services:
         if service.tasks:
+            # We only call these for the errors that they raise.
             _describe_service(service, is_excused=_is_test_double)
             _pickle_middleware(middleware, service.tasks[0].name)
 
@@ -126,7 +127,7 @@ def _can_repeat(origin: AppOrigin) -> bool:
     if origin.module not in MAIN_MODULES:
         return is_findable(origin.module)
     try:
-        _main_module_source(task="")
+        _main_module_source(task="")  # This raises if a child can't load the main script.
     except SettingsError:
         return False
     return True

@@ -290,6 +290,7 @@ class TaskInspector:
         )
 
     def _workers_by_function(self) -> dict[str, tuple[str, ...]]:
+        """Return node names by function. Of a service's functions with the same nodes, list one."""
         table = self._state_machine.workers
         examples: dict[tuple[str, tuple[str, ...]], str] = {}
         for name, sessions in sorted(table.offers.items()):

@@ -88,6 +88,7 @@ class ChildLauncher:
         return None
 
     def _try_fork(self, descriptors: Sequence[int]) -> bool:
+        """Ask the fork server for a child, and return whether there was a server to ask."""
         if self._server is None:
             return False
         try:
@@ -97,7 +98,10 @@ class ChildLauncher:
         return self._server is not None
 
     async def _run_server(self, loaded: trio.Event) -> None:
-        """Keep a fork server until it exits or the node stops."""
+        """Keep a fork server until it exits or the node stops.
+
+        `loaded` is also set if the server fails to load, because `launch` is waiting for it.
+        """
         process = None
         try:
             server, server_end = socket.socketpair()

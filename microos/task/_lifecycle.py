@@ -110,7 +110,11 @@ class Lifecycle:
             self._tasks.put(key, task)
 
     def requeue(self, task: TaskRecord) -> None:
-        """Mark a task as queued, in its old place, unless that would open too many subqueues."""
+        """Mark a task as queued, in its old place, unless that would open too many subqueues.
+
+        Tasks that the same workers have declined share a subqueue, and every assignment visits all
+        subqueues. A task that would exceed their limit is retried a little later instead.
+        """
         subqueues = self._tasks.queues.get(task.name, {})
         was_declined = bool(task.routing.declines.fingerprints)
         if was_declined and task.subqueue not in subqueues and len(subqueues) >= SUBQUEUES_MAX:

@@ -71,9 +71,9 @@ def loaded_code() -> dict[str, ModuleFile]:
 
 
 def release_of(code: dict[str, ModuleFile]) -> list[ModuleFile]:
-    """Return the libraries in `code`, and all of the application's files as they are now.
+    """Return the files that identify a release: the libraries in `code`, and the application's.
 
-    The latter include what only a task imports, and which no worker may ever load.
+    The latter are read from disk now, to include modules that only a running task imports.
     """
     libraries = {file for name, file in code.items() if _is_library(name, file.path)}
     directories = {os.path.dirname(file.path) for file in code.values() if file not in libraries}
@@ -115,6 +115,7 @@ class _ImportGuard:
 
 
 def _add_new_modules(*, with_libraries: bool) -> None:
+    """Record the hash of each imported module's file, unless it is already known."""
     for name, module in sys.modules.copy().items():
         # Our own `__init__.py` has the version, and so stands for the rest of microos.
         is_exempt = name.startswith("microos.") or name.partition(".")[0] in sys.stdlib_module_names

@@ -70,6 +70,7 @@ class AttemptOutcomes:
         self._entry.notified[session] = None
 
     def finish_attempt(self, report: FinishAttempt) -> None:
+        """End the attempt that a worker reports on, or accept a late success from a lost worker."""
         key = task_key(report.name, report.id)
         attempt = self._workers.attempt(report.fence)
         if attempt is not None:
@@ -147,9 +148,9 @@ class AttemptOutcomes:
         if outcome.kind in ("succeeded", "rejected") or outcome.has_declared_error:
             placement.note_success(session, attempt)
         elif outcome.kind in ("failed", "crashed") or could_not_start:
-            # A task that has failed before may be poisonous, and so says nothing about the worker.
-            is_telling = could_not_start or task.failures + task.crashes == 0
-            if is_telling and not is_worker_lost:
+            # A task that has failed before may fail anywhere, so it says nothing about the worker.
+            blames_worker = could_not_start or task.failures + task.crashes == 0
+            if blames_worker and not is_worker_lost:
                 self._entry.work += len(self._workers.declarations[task.name])
                 placement.note_failure(session)
             others = [each for each in routing.failed_on if each != session]
@@ -161,6 +162,7 @@ class AttemptOutcomes:
             declines = self._workers.add_decline(
                 task, session, self._entry.uptime, is_declared=outcome.kind == "unfit"
             )
+            # If the arguments didn't fit this worker, check later whether they fit none at all.
             review_at = (routing.review_at or self._next_review()) if declines.unfit else None
             task.routing = msgspec.structs.replace(routing, declines=declines, review_at=review_at)
 

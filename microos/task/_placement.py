@@ -85,6 +85,7 @@ class Placement:
 
         free: list[int] = []
         for session, function in candidates.items():
+            # Recent failures keep slots occupied (rule 3), unless there is no other worker.
             resting = len(self._rests(session)) if len(candidates) > 1 else 0
             if not self._workers.has_capacity(
                 session, function, is_isolated=task.is_isolated, resting=resting
@@ -92,6 +93,7 @@ class Placement:
                 continue
             if session in failing and self._now < self._trial_time(session, task, sound):
                 continue
+            # A group with credit is behind its share (rule 4).
             if function.standing.share >= largest_share or self._credit(session) > 0:
                 free.append(session)
         if not free:
@@ -101,6 +103,7 @@ class Placement:
         self._turn.assignments += 1
         self._charge(chosen, candidates)
         if task.routing.declines.fingerprints and candidates[chosen].standing.rank:
+            # Let the health rules report that a declined task went to a worker of a bad rank.
             self._turn.last_resort_until = self._now + LAST_RESORT_WINDOW
         if chosen in failing:
             self._back_off(self._record_of(chosen))
@@ -161,7 +164,8 @@ class Placement:
         }
         if with_other_code:
             return with_other_code
-        # Asked a second time, a worker ignores unknown fields, so all other code must come first.
+        # Only code that has declined the task is left. Asked again, it would ignore unknown fields,
+        # so wait instead if other code is deployed, whose worker may just be restarting.
         deployed = self._workers.deployed_code(self._name, self._now)
         return untried if deployed.issubset(declines.fingerprints) else {}
 
@@ -247,9 +251,9 @@ class Placement:
 
     def trial_times(self) -> Iterator[float]:
         """Yield the uptimes at which `place` may find a worker although nothing else changes."""
-        yield from self._turn.departed.values()
+        yield from self._turn.departed.values()  # We stop waiting for a worker to restart.
         for session, record in self._records(self._offers):
-            yield from self._rests(session)[:1]
+            yield from self._rests(session)[:1]  # The next slot that a failure occupies is freed.
             if record.failed_last and record.failure_rate > FAILURE_MARGIN:
                 yield record.next_trial
                 yield self._turn.succeeded_at + TRIAL_BACKOFF.maximum
@@ -264,6 +268,7 @@ class Placement:
         record.skips_until = self._turn.assignments + TURNS_SKIPPED
 
     def note_failure(self, session: int) -> None:
+        """Count a failure against a worker, so that the others get the next tasks (rule 3)."""
         record = self._record_of(session)
         record.failure_rate += OUTCOME_WEIGHT * (1 - record.failure_rate)
         if not record.failed_last:
@@ -277,6 +282,7 @@ class Placement:
         record.rests = self._rests(session)
         slots = self._workers.declarations[self._name][session].concurrency
         if record.is_worse and len(record.rests) < min(slots, limits.TASK_CONCURRENCY_MAX):
+            # Keep a slot occupied, or a worker that fails quickly would get the most tasks.
             insort(record.rests, self._now + min(REST_FACTOR * self._turn.duration, REST_MAX))
 
     def note_success(self, session: int, attempt: AssignedAttempt) -> None:

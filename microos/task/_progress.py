@@ -16,10 +16,11 @@ DEPTH_MAX = 16
 
 
 def encode_progress(value: Any) -> bytes:
-    """Raise `TypeError` or `ValueError` for a value that a status can't hold."""
+    """Return a value as masked JSON. Raise `TypeError` or `ValueError` if it can't be stored."""
     if value is None:
         return b""
     packed = UNTYPED.encode(value, "the progress data")
+    # Add a marker only to learn from it what to mask.
     digests, _ = split_marker(add_marker(packed, UNTYPED.secrets_in(value)))
     plain = to_jsonable(mask(UNTYPED.decode(packed), digests))
     data = msgspec.json.encode(plain)

@@ -527,4 +527,5 @@ def encode_task(task: TaskRecord) -> bytes:
     data = memoryview(encode(task))
     if _tail_of(task) != _EMPTY_TAIL:
         return bytes(data)
+    # Cut the empty fields off the MessagePack array, and give it a header with the lower count.
     return _SHORT_HEADER + data[_ARRAY_HEADER_SIZE:-_EMPTY_TAIL_SIZE]

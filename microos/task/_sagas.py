@@ -153,10 +153,10 @@ def _take_due_compensations(task: TaskRecord) -> tuple[str, ...]:
     """Return the keys of the compensations whose turn comes now that a task has finished."""
     keys = []
     if task.compensations_triggered:
-        keys.append(task.compensations[-1].key)
+        keys.append(task.compensations[-1].key)  # The latest one starts the chain.
     if task.next_compensation:
         keys.append(task.next_compensation)
-        task.next_compensation = ""  # If it is retried, it finishes a second time.
+        task.next_compensation = ""  # A retry of this one mustn't release the next again.
     return tuple(keys)
 
 

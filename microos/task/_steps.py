@@ -114,7 +114,7 @@ class AttemptSteps:
 
     def require_complete(self) -> None:
         """Keep a task whose function has returned from succeeding without one of its steps."""
-        # An `except Exception` around the steps may have swallowed either error.
+        # An `except Exception` around the steps may have hidden a lost lease or a full quota.
         subject = f"the result of {self._assignment.name}"
         if self._coroutines:
             self._require_current(subject)
@@ -172,6 +172,7 @@ class AttemptSteps:
         """Run a step, and return what has been stored, along with its result or its rejection."""
         try:
             with self._span(name) as span:
+                # An interrupted commit may still arrive, so repeat it instead of the function.
                 if name not in self._uncommitted:
                     self._uncommitted[name] = await self._produce(name, call, codec, subject)
                 request, outcome = self._uncommitted[name]
@@ -224,6 +225,7 @@ class AttemptSteps:
             _claim_name(
                 name, self._step_names, self._assignment.steps, limits.TASK_STEPS_MAX, subject
             )
+            # Keep the asyncio task, if there is one, for `cancel_stragglers`.
             self._running[name] = _asyncio_loop() and sys.modules["asyncio"].current_task()
         try:
             yield
@@ -316,9 +318,10 @@ class AttemptSteps:
             raise
 
     def _require_compensations_awaited(self) -> None:
-        """Keep a step from running unprotected. Python would merely warn."""
+        """Raise if an `on_failure` wasn't awaited, so that no step runs that can't be undone."""
         for name, registration in self._unawaited.copy().items():
-            # It was collected without starting, unless another thread has run it since the copy.
+            # A dead weak reference means that the coroutine was dropped without starting, unless
+            # another thread has run it since the copy.
             if registration() is None and name in self._unawaited:
                 raise RuntimeError(
                     f"compensation {name!r} of {self._assignment.name} was never registered; "
@@ -355,7 +358,7 @@ class AttemptSteps:
         return self._front_ends.node_for_threads
 
     async def _through_front_end(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run an `in_caller` coroutine, as the caller's kind of proxy would."""
+        """Run a coroutine that uses the node, from the step's own thread or event loop."""
         if not self._is_in_application_loop():
             # This also serves a loop that a `def` task runs, which nothing else depends on.
             self._front_ends.threads.run(coroutine)
@@ -382,7 +385,7 @@ class AttemptSteps:
     async def _submit_until_decided(
         self, request: RecordStep | AddCompensation, subject: str
     ) -> TaskVerdicts:
-        """Outlast an election, because giving up would make the step run again."""
+        """Retry until the log gives a verdict, because giving up would make the step run again."""
         while True:
             with suppress(UnavailableError, UncertainError):
                 return await self._store.submit([request], TIMEOUT)
@@ -468,6 +471,7 @@ def _too_large(subject: str) -> LimitError:
 
 
 def _result_codec(function: Any, subject: str) -> Codec[Any]:
+    """Return the codec for a step's result, from its RPC contract or its return annotation."""
     try:
         if not hasattr(function, DECLARATION):
             return storage_codec_of(_return_type(function), "its result")

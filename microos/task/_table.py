@@ -279,9 +279,10 @@ class TaskTable:
     # The quota.
 
     def exceeds_share(self, key: str, task: TaskRecord, factor: int = SHARE_OF_FREE_SPACE) -> bool:
-        """Return whether a function lacks room for an unfinished task in place of the key's own.
+        """Return whether storing an unfinished task would exceed its function's share of the quota.
 
-        A change that needs no more space is allowed even if the share is already exceeded.
+        The share is `factor` times the space that would stay free. Replacing a record with one that
+        needs no more space is allowed even if the share is already exceeded.
         """
         growth = _cost(key, task, encode_task(task))
         if (data := self.state.records.get(key)) is not None:

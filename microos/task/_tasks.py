@@ -356,6 +356,7 @@ class Tasks(Handle):
             request = msgspec.structs.replace(template, arguments=body)
             return self._enqueue(contract, request, time_left)
 
+        # Large writes take turns, so `large_writes` decides when to encode and when to enqueue.
         handle = await self._kernel.log.large_writes.run(
             encode_call, len, enqueue, timeout, TIMEOUT, keys=(id,) if id else (), kind="enqueues"
         )

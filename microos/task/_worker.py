@@ -166,6 +166,7 @@ class TaskWorker:
         self._news_wait.cancel()
 
     def _interrupt_repeatable(self) -> None:
+        """Stop the attempts whose tasks may start over, so that they don't hold up a shutdown."""
         for attempt in self._repeatable:
             attempt.stop(f"the web server of {self._kernel.name} was stopped")
             if isinstance(attempt, LocalAttempt) and attempt.is_blocking:

@@ -215,7 +215,7 @@ class WorkerTable:
             self.state.turns[function.name].note_departure(function.fingerprint, now)
 
     def forget_undeclared(self, now: float) -> None:
-        """Drop the turns that are no longer needed. Cost: O(functions)."""
+        """Drop the scheduling state of functions that no worker declares. Cost: O(functions)."""
         # A rate limit must hold even if a function's only worker is replaced.
         self.state.turns = {
             name: turn
@@ -249,7 +249,11 @@ class WorkerTable:
     def add_decline(
         self, task: TaskRecord, session: int, now: float, *, is_declared: bool
     ) -> Declines:
-        """Return a task's declines with one more, and without those of workers that have left."""
+        """Return a task's declines with one more, and without those of workers that have left.
+
+        The first decline counts for all workers with the same code fingerprint. Later ones count
+        for one worker, which either has the function (`is_declared`) or lacks it.
+        """
         declarations = self.declarations[task.name]
         before = task.routing.declines
         fingerprints = self.deployed_code(task.name, now)
@@ -355,7 +359,7 @@ class WorkerTable:
         """
         worker = self.state.workers[session]
         if self._processes_on[session] <= self.process_capacity(worker.registration):
-            return False
+            return False  # Each of its tasks has a process, so none is waiting.
         attempts = (each for each in worker.attempts.values() if now < each.may_wait_until)
         return any(each.priority < priority and each.function.name == name for each in attempts)
 

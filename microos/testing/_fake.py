@@ -142,6 +142,7 @@ def _as_blocking(hint: Any) -> Any:
 
 @contextmanager
 def _only_declared_errors(stub: Endpoint) -> Iterator[None]:
+    """Raise `TypeError` for an application error that the contract doesn't declare."""
     try:
         yield
     except MicroosError as error:
@@ -150,7 +151,7 @@ def _only_declared_errors(stub: Endpoint) -> Iterator[None]:
         if isinstance(error, stub.raises):
             for name, hint in declared_fields(type(error)).items():
                 where = f"the fake of {stub.name}: {error.error_name}.{name}"
-                codec_of(hint, where).encode(getattr(error, name), where)
+                codec_of(hint, where).encode(getattr(error, name), where)  # Checks its type.
             raise
         raise TypeError(
             f"the fake of {stub.name} raised {type(error).__name__}, which the contract doesn't "

@@ -203,7 +203,7 @@ async def _serve_connection(node: Node, stream: MemoryStream) -> None:
                         body = b""
                     elif isinstance(event, h11.Data):
                         body += event.data
-                    else:
+                    else:  # The request is complete.
                         nursery.start_soon(_respond, node, stream, http, request, body)
         nursery.cancel_scope.cancel()
     stream.close()
