@@ -101,8 +101,19 @@ def _factory_call(frame: FrameType) -> AppOrigin | None:
     if not inspect.isfunction(function) or function.__code__ is not frame.f_code:
         return None
     with suppress(Exception):  # Objects can raise anything while they are pickled.
-        signature = inspect.signature(function)
-        bound = signature.bind_partial()
-        bound.arguments.update({each: frame.f_locals[each] for each in signature.parameters})
-        return AppOrigin(function.__module__, name, pickle.dumps((bound.args, bound.kwargs)))
+        return AppOrigin(function.__module__, name, pickle.dumps(_arguments_of(frame, function)))
     return None
+
+
+def _arguments_of(frame: FrameType, function: Callable[..., Any]) -> tuple[object, object]:
+    """Return the positional and keyword arguments of a frame's call."""
+    # A factory may have changed its parameters by now, as in `options.pop("database")`, and a child
+    # would then get another configuration. gunicorn and `flask run` still have the originals.
+    caller = frame.f_back
+    if caller is not None and caller.f_globals.get("__name__") in ("gunicorn.util", "flask.cli"):
+        with suppress(KeyError):
+            return caller.f_locals["args"], caller.f_locals["kwargs"]
+    signature = inspect.signature(function)
+    bound = signature.bind_partial()
+    bound.arguments.update({each: frame.f_locals[each] for each in signature.parameters})
+    return bound.args, bound.kwargs

@@ -65,8 +65,8 @@ from microos.integrations.flask import Microos
 
 logging.basicConfig(level=logging.INFO, format="web: %(message)s")
 
-def create_app(name):
-    app = flask.Flask(name)
+def create_app(**options):
+    app = flask.Flask(options.pop("name", "unnamed"))  # Children must still get this argument.
     node = Microos(app, jobs.service).node
     app.post("/")(lambda: [eval(flask.request.get_data(), globals() | {"node": node})])
     return app
@@ -92,7 +92,7 @@ class Site:
         settings |= {"task__processes": "2", "shutdown__grace_period": "1"}
         settings |= {"sync__ttl": "300"}  # No test may pass because a lease has expired.
         variables = {f"MICROOS_{name.upper()}": value for name, value in settings.items()}
-        command = [sys.executable, "-B", "-m", "gunicorn", "web:create_app('site')", *options]
+        command = [sys.executable, "-B", "-m", "gunicorn", "web:create_app(name='site')", *options]
         command += ["--timeout", "120"]
         with socket.create_server(("127.0.0.1", 0)) as port, (self.path / "log").open("ab") as log:
             self._url = f"http://127.0.0.1:{port.getsockname()[1]}"
