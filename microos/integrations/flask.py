@@ -11,6 +11,7 @@ from microos._base import app_server
 from microos._base.app_name import declare_web_application
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
+from microos._base.test_runs import current_test_run
 from microos._kernel.execution.current_node import nodes, using_node
 from microos._kernel.workers.secret_keys import declare_secret_keys
 from microos.errors import MicroosError
@@ -25,7 +26,9 @@ from microos.task._context import TaskContext, origin_of_app, task_contexts
 from microos.trace._web import WsgiTracingMiddleware
 
 try:
+    from click import get_current_context
     from flask import Flask, Response, request
+    from flask.cli import FlaskGroup, run_command
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "flask")) from error
 
@@ -44,7 +47,7 @@ class Microos:
     worker exits. Nothing is started on import, so the extension is safe with `gunicorn --preload`.
     Requests are traced, and microos errors that the application doesn't handle become HTTP error
     responses. The health endpoints are served under `/microos/health/`. The services' tasks run in
-    an application context.
+    an application context. A `flask` command provides no services, unless it serves requests.
 
     Args:
         app: The application. With an application factory, leave it out and call `init_app` later.
@@ -69,7 +72,17 @@ class Microos:
         if isinstance(app, Service):
             services = (app, *services)  # The application was left out.
             app = None
-        self.node: blocking.LazyNode = blocking.lazy(*services, **options)
+        self._withholds_services = bool(services) and _is_loaded_by_command()
+        """True in a command, which would otherwise take the site's tasks, and then exit."""
+
+        def create_block() -> Any:
+            if self._withholds_services and current_test_run() is None:
+                return blocking.open(**options)
+            self._withholds_services = False
+            return blocking.open(*services, **options)
+
+        create_block()  # Report invalid settings now. This block is never entered.
+        self.node: blocking.LazyNode = blocking.LazyNode(create_block, services)  # type: ignore[call-arg]
         """The current process's node, which you can keep in a global variable."""
         self._open_attempted_in: int | None = None
         """The ID of the last process in which a request has tried to open the node."""
@@ -133,6 +146,9 @@ class Microos:
         """
         if self._open_attempted_in != os.getpid():
             self._open_attempted_in = os.getpid()
+            if self._withholds_services:  # The command has turned out to be a web server.
+                self._withholds_services = False
+                self.node.close()
             open_if_available(self.node)
 
     def _running_node(self) -> Any:
@@ -174,6 +190,14 @@ def create_cache(
         defaults["bucket"] = "flask.cache"
     arguments: dict[str, Any] = {**defaults, **options}
     return BucketCache(*args, **arguments)
+
+
+def _is_loaded_by_command() -> bool:
+    """Return whether a `flask` command other than `run` is loading the application."""
+    context = get_current_context(silent=True)
+    if context is None or context.command is run_command:
+        return False
+    return isinstance(context.find_root().command, FlaskGroup)
 
 
 def _with_tracing(app: _WsgiApp) -> _WsgiApp:
