@@ -84,6 +84,8 @@ class EventCopier:
                 delay = RETRY_DELAY  # Another member is still copying, or our replica is behind.
             except MicroosError as error:
                 self._report(error)
+                self._remote.try_next_url()
+                self._remote.close()  # A load balancer may give a new connection to another node.
                 delay = RETRY_DELAY
             await self._clock.sleep_until(self._clock.now() + delay)
 

@@ -218,6 +218,9 @@ class Exports:
         after = self._position_of(request.after, cluster_id)
         until = self._kernel.runtime.clock.now() + EVENTS_WAIT
         page = await self._events.store.read(after, EventFilter(request.topics), until=until)
+        # A node that is cut off from its cluster would claim forever that nothing has happened.
+        if page.position == after and not await self._auth.log.catch_up():
+            raise NoQuorumError("this node can't reach its cluster's leader, so it may lack events")
         end = await self._events.store.end()
 
         events = []

@@ -228,11 +228,13 @@ class Peerings:
         kernel = self._kernel
         remote = RemoteCluster(kernel.runtime, peering, first_url=rank)
         importer = ServiceImporter(kernel, self._catalog, peering, remote)
-        copier = EventCopier(kernel, self._events, peering, remote)
+        # The copier picks its own URL, because a node without a quorum still serves calls.
+        event_source = RemoteCluster(kernel.runtime, peering, first_url=rank)
+        copier = EventCopier(kernel, self._events, peering, event_source)
         scope = trio.CancelScope()
 
         async def run() -> None:
-            with closing(remote), scope:
+            with closing(remote), closing(event_source), scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(importer.run)
                     nursery.start_soon(copier.run)

@@ -71,8 +71,11 @@ class RemoteCluster:
             with self.decoding():
                 return _decode_catalog(body), self._clock.now() - sent_at
         except (UnavailableError, UncertainError):
-            self._url = (self._url + 1) % len(self._peering.urls)
+            self.try_next_url()
             raise
+
+    def try_next_url(self) -> None:
+        self._url = (self._url + 1) % len(self._peering.urls)
 
     def missing_exports(self, catalog: Catalog) -> str:
         """Return a message about what we import although it isn't exported, or an empty string."""

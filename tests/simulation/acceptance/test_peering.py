@@ -538,3 +538,20 @@ def test_a_request_that_waits_for_events_gets_none_after_the_export_has_ended(se
         assert not await world["eu"][0].events.search("order.placed")
 
     run(scenario, seed, {"eu": (1,), "us": (1,)})
+
+
+def test_events_bypass_a_node_that_is_cut_off_from_the_provider(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        us = world["us"]
+        await world.peer("eu", "us", topics=["order.placed"])
+        us.partition([0], [1, 2])
+        await trio.sleep(10)
+        await us[1].events.topic("order.placed", int).publish(1)
+        await trio.sleep(10)
+        assert len(await world["eu"][0].events.search("order.placed")) == 1
+
+        us.partition([0], [1], [2])
+        await trio.sleep(15)
+        assert (await status_of(world, "eu"))["state"] == "degraded"
+
+    run(scenario, seed, {"eu": (1,), "us": (3,)})
