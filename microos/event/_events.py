@@ -471,7 +471,7 @@ class Events(Handle):
                 f"event.backend: topic quotas are not supported by {self._broker.name}; configure "
                 "the topic's retention there instead"
             )
-        return await self._store.set_retention(command, timeout=timeout)
+        return await self._parts.publisher.set_retention(command, timeout=timeout)
 
 
 def _retention_command(

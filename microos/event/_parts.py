@@ -59,15 +59,16 @@ class EventParts:
         self._clock = kernel.runtime.clock
 
         # Where events are stored. A client has no log of its own, so it uses that of a member.
+        self.publisher = EventPublisher(kernel)
         self.log: EventLog | None = None
         if not kernel.settings.client:
             from microos.event._log.local import EventLog
 
-            self.log = EventLog(kernel)
-        self.store: EventStore = self.log or RemoteLog(kernel, EventPublisher(kernel))
+            self.log = EventLog(kernel, self.publisher)
+        self.store: EventStore = self.log or RemoteLog(kernel)
         self.broker = _open_broker(kernel)
 
-        self.writer = EventWriter(kernel, self.store, self.broker, messages, origin)
+        self.writer = EventWriter(kernel, self.publisher, self.broker, messages, origin)
         self.reads = StoreReads(kernel, self.store, self.broker)
 
         # Consumer groups.

@@ -19,7 +19,6 @@ import msgspec
 
 from microos.errors import UnavailableError
 from microos.event._log.chunk import EventFilter
-from microos.event._log.state_machine import PublishResult, Retention, SetRetention
 from microos.event._record import EventRecord, StoredEvent
 
 if TYPE_CHECKING:
@@ -83,19 +82,6 @@ class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
 
 class EventStore(Protocol):
     """A totally ordered log of events. A read that reaches unavailable ones fails with `GAP`."""
-
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
-        """Atomically append encoded `EventRecord`s.
-
-        This runs in the caller's thread (see `in_caller`).
-
-        Raises:
-            LimitError: If a topic has reached its quota.
-            MicroosError: Any error raised by `kernel.log.execute`.
-        """
-
-    async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
-        """Update the retention policy, and return the policy now in effect."""
 
     async def end(self) -> int:
         """Return the position of the newest event."""

@@ -27,6 +27,7 @@ from microos.errors import (
     RemoteProtocolError,
     UncertainError,
 )
+from microos.event._log.publisher import EventPublisher
 from microos.event._log.state_machine import CopyEvents, EventStateMachine
 from microos.event._messages.transient import MessageBus
 from microos.event._record import (
@@ -38,7 +39,6 @@ from microos.event._record import (
 )
 from microos.event._store import (
     EventBroker,
-    EventStore,
 )
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
@@ -74,14 +74,14 @@ class EventWriter:
     def __init__(
         self,
         kernel: Kernel,
-        store: EventStore,
+        publisher: EventPublisher,
         broker: EventBroker | None,
         messages: MessageBus,
         origin: str,
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._store = store
+        self._publisher = publisher
         self._broker = broker
         self._messages = messages
         self._origin = origin
@@ -183,7 +183,7 @@ class EventWriter:
                         positions += await self._broker.publish(batch, timeout)
                         duplicates = ()  # A broker doesn't deduplicate.
                     else:
-                        published = await self._store.publish(batch, timeout=timeout)
+                        published = await self._publisher.publish(batch, timeout=timeout)
                         positions += published.positions
                         duplicates = frozenset(published.repeated)
                 except MicroosError as error:

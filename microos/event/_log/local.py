@@ -10,7 +10,7 @@ from other nodes.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 import trio
@@ -20,7 +20,6 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import advert_of
 from microos.errors import MicroosError, UnavailableError
@@ -37,9 +36,6 @@ from microos.event._log.state_machine import (
     EventStateMachine,
     PublishingPaused,
     PublishingResumed,
-    PublishResult,
-    Retention,
-    SetRetention,
 )
 from microos.event._record import StoredEvent
 from microos.event._store import GAP, GAP_ADVICE, READ, EventPage, ReadEventsRequest
@@ -99,7 +95,7 @@ class _SearchResults:
 class EventLog:
     """The `EventStore` of a member, backed by the Raft log."""
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, publisher: EventPublisher) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self.state_machine = EventStateMachine()
@@ -117,8 +113,8 @@ class EventLog:
         self._loaded: dict[str, EventChunk] = {}
         """An LRU cache of decoded chunks by file name, with the most recently used one last."""
 
-        self._publisher = EventPublisher(kernel)
-        self._remote = RemoteLog(kernel, self._publisher)
+        self._publisher = publisher
+        self._remote = RemoteLog(kernel)
         """The store to read from while this node is an observer."""
 
         # Chunks that the retention policy has removed.
@@ -164,17 +160,6 @@ class EventLog:
             if chunk is not None:
                 for callback in self._expiry_callbacks:
                     await callback(chunk)
-
-    # Publishing.
-
-    @in_caller
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
-        """See `EventStore`."""
-        return await self._publisher.publish(records, timeout=timeout)
-
-    async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
-        """See `EventStore`."""
-        return await self._publisher.set_retention(command, timeout=timeout)
 
     # Reading.
 

@@ -39,7 +39,14 @@ class EventPublisher:
 
     @in_caller
     async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
-        """See `EventStore`."""
+        """Atomically append encoded `EventRecord`s.
+
+        This runs in the caller's thread (see `in_caller`).
+
+        Raises:
+            LimitError: If a topic has reached its quota.
+            MicroosError: Any error raised by `kernel.log.execute`.
+        """
         try:
             return await self._batches.submit(records, records, timeout)
         except UncertainError as error:
@@ -49,7 +56,7 @@ class EventPublisher:
             ) from error
 
     async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
-        """See `EventStore`."""
+        """Update the retention policy, and return the policy now in effect."""
         result = await self._kernel.log.execute(EventStateMachine, command, timeout=timeout)
         assert isinstance(result, RetentionResult)
         return result.retention

@@ -1,20 +1,16 @@
-"""An event store for nodes without a local log, which publish and read through a cluster member."""
+"""An event store for nodes without a local log, which read through a cluster member."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 
 from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.consensus.ask_member.failover import MemberAsker, is_verdict
-from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, NoQuorumError
 from microos.event._log.chunk import EventFilter
-from microos.event._log.publisher import EventPublisher
-from microos.event._log.state_machine import PublishResult, Retention, SetRetention
 from microos.event._store import GAP, READ, READ_WAIT, EventPage, ReadEventsRequest
 from microos.rpc.messages import LONG_POLL
 
@@ -33,19 +29,9 @@ _decode: Decoder[EventPage] = Decoder(EventPage)
 class RemoteLog:
     """An `EventStore` that reads from the member that this node follows."""
 
-    def __init__(self, kernel: Kernel, publisher: EventPublisher) -> None:
+    def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._publisher = publisher
-
-    @in_caller
-    async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
-        """See `EventStore`."""
-        return await self._publisher.publish(records, timeout=timeout)
-
-    async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
-        """See `EventStore`."""
-        return await self._publisher.set_retention(command, timeout=timeout)
 
     async def end(self) -> int:
         """See `EventStore`."""

@@ -106,7 +106,7 @@ def test_dead_letters_count_until_they_are_resolved_or_expire(
             raise UncertainError("the connection was lost")
 
         with monkeypatch.context() as patch:
-            patch.setattr(events._store, "publish", lose)
+            patch.setattr(events._parts.publisher, "publish", lose)
             with pytest.raises(UncertainError):
                 await events.retry_one("mailer", interrupted.id)
         with pytest.raises(ConflictError, match="is being retried"):
