@@ -30,7 +30,6 @@ from microos.discovery._eligibility import Eligibility
 from microos.discovery._registry import Registry
 from microos.discovery._tracker import RegistrationTracker
 from microos.event._events import Events
-from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._messages.transient import MessageBus
 from microos.event._parts import EventParts
 from microos.kv._buckets import Buckets
@@ -179,16 +178,14 @@ def build_features(
     lease_ages = LeaseAges(kernel, locks)
     sync = Sync(kernel, settings.sync, kernel.name, locks, lease_ages)
     leader_tasks = LeaderTasks(kernel, sync, eligibility)
-    auth_driver = AuthDriver(
-        kernel, settings.auth, kernel.name, service_names, registry.deregister_owner
-    )
+    auth_driver = AuthDriver(kernel, service_names, registry.deregister_owner)
     auth = Auth(kernel, auth_driver)
     kernel.state_machines.keep_last_known(
         resolver.cluster.state_machine, auth_driver.log.state_machine, registry.state_machine
     )
 
     # The application's handlers, health checks, leader tasks and lifespan hooks.
-    checks = CheckRunner(kernel, kernel.name, eligibility)
+    checks = CheckRunner(kernel, eligibility)
     own_services = [*services, node_service(kernel, discovery, services)]
     host = ServiceHost(
         kernel, discovery, catalog, checks, leader_tasks, front_ends, middleware, own_services
@@ -240,7 +237,6 @@ def build_features(
         task_store,
         leader_tasks,
         application_finder,
-        name=kernel.name,
         offer=host.serve_builtin,
     )
 
@@ -248,9 +244,9 @@ def build_features(
     metric_reporter = MetricReporter(kernel, buckets, catalog, service_names)
     metrics = Metrics(kernel, metric_reporter)
     primary_service = service_names[0] if service_names else ""
-    traces = Traces(kernel, buckets, settings.trace, kernel.name, primary_service, exporters)
+    traces = Traces(kernel, buckets, primary_service, exporters)
     log_levels = LevelOverrides(config, kernel.runtime.clock)
-    logs = Logs(kernel, kernel.name, discovery, log_levels)
+    logs = Logs(kernel, discovery, log_levels)
     history = History(kernel, buckets, catalog)
 
     # Health, which comes last because it reads most of the other features.
@@ -283,7 +279,7 @@ def build_features(
         sync=sync,
         task_inspector=task_inspector,
     )
-    monitor = Monitor(kernel, discovery, inventory, health_reports, sources)
+    monitor = Monitor(sources)
     _register_recorders(kernel, discovery, inventory, event_parts)
     if not kernel.settings.client:
         _load_emergency_code()
@@ -392,10 +388,7 @@ def _build_events(
     eligibility: Eligibility,
 ) -> tuple[EventParts, Events]:
     """Create the durable events, with a consumer for each of the application's subscribers."""
-    origin = kernel.local.service or kernel.name
-    parts = EventParts(
-        kernel, messages, GroupStateMachine(), eligibility, name=kernel.name, origin=origin
-    )
+    parts = EventParts(kernel, messages, eligibility)
     events = Events(kernel, parts, DelayedEvents(kernel, task_store))
     for declared, subscriber in host.event_subscribers():
         parts.add_consumer(declared, subscriber)
@@ -430,7 +423,7 @@ def _register_recorders(
     else:
         from microos.monitor._platform_events import PlatformEvents
 
-        PlatformEvents(kernel, event_parts.writer, kernel.name).register()
+        PlatformEvents(kernel, event_parts.writer).register()
 
 
 def _child_processes(

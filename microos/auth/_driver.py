@@ -21,7 +21,6 @@ from microos.auth._own_token import ServiceToken
 from microos.auth._peers import PEERING_TOKEN_PREFIX, PeerAccounts
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, UnauthorizedError
-from microos.settings import AuthSettings
 
 if TYPE_CHECKING:
     from microos.auth._oidc import ExternalProvider
@@ -71,7 +70,6 @@ class AuthDriver(Handle):
     """Owns the components behind `node.auth`.
 
     Args:
-        name: The node's name.
         services: The names of this process's services.
         deregister_owner: Removes an account's registered instances, within a timeout.
     """
@@ -79,22 +77,19 @@ class AuthDriver(Handle):
     def __init__(
         self,
         kernel: Kernel,
-        settings: AuthSettings,
-        name: str,
         services: Sequence[str],
         deregister_owner: Callable[[str, float], Awaitable[None]],
     ) -> None:
         self._kernel = kernel
-        self._settings = settings
         self._access = kernel.access
         self.deregister_owner = deregister_owner
 
-        self.log = AuthLog(kernel, name)
+        self.log = AuthLog(kernel)
         self.secrets = SecretChecker(kernel, self.log)
         self.peers = PeerAccounts(self.log, kernel.node_id)
-        self.issuer = TokenIssuer(kernel, settings, self.log, services)
+        self.issuer = TokenIssuer(kernel, self.log, services)
         self.rejections = self.issuer.rejections
-        self.own_token = ServiceToken(kernel, settings, self.log, self.secrets, self.issuer)
+        self.own_token = ServiceToken(kernel, self.log, self.secrets, self.issuer)
         if kernel.settings.oidc.issuer:
             self.issuer.provider = self._create_provider()
 
@@ -146,7 +141,7 @@ class AuthDriver(Handle):
     async def _run(self) -> None:
         """Load the stored rules, then keep the service account's token valid."""
         self._apply_changes()
-        has_account = bool(self._settings.client_id)
+        has_account = bool(self._kernel.settings.auth.client_id)
         if has_account or not self._access.is_known:
             with suppress(MicroosError):
                 await self._authority.load_policy(TIMEOUT)

@@ -30,7 +30,6 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.settings import AuthSettings
 
 if TYPE_CHECKING:
     from microos.auth._oidc import ExternalProvider
@@ -77,11 +76,9 @@ class TokenIssuer:
         services: The names of this process's services.
     """
 
-    def __init__(
-        self, kernel: Kernel, settings: AuthSettings, log: AuthLog, services: Collection[str]
-    ) -> None:
+    def __init__(self, kernel: Kernel, log: AuthLog, services: Collection[str]) -> None:
         self._kernel = kernel
-        self._settings = settings
+        self._settings = kernel.settings.auth
         self._clock = kernel.runtime.clock
         self._log = log
 

@@ -24,16 +24,11 @@ RETRY_DELAY = 5.0
 
 
 class AuthLog:
-    """A node's interface to the replicated auth state machine.
+    """A node's interface to the replicated auth state machine."""
 
-    Args:
-        name: The node's name, for audit records.
-    """
-
-    def __init__(self, kernel: Kernel, name: str) -> None:
+    def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._name = name
         self.state_machine = AuthStateMachine()
         self._catching_up = trio.Lock()
         self._caught_up = -inf
@@ -52,7 +47,7 @@ class AuthLog:
                 to this process's service account.
         """
         by = by or self._kernel.access.actor()
-        return AuditContext(int(self._clock.wall() * 1000), by, self._name)
+        return AuditContext(int(self._clock.wall() * 1000), by, self._kernel.name)
 
     async def submit(
         self, command: AuthCommand, timeout: float

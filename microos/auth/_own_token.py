@@ -23,7 +23,6 @@ from microos.auth._log import AuthLog
 from microos.auth._secrets import AccountCredentials, SecretChecker
 from microos.auth._tokens import UnknownKeyError
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
-from microos.settings import AuthSettings
 
 RENEW_AFTER = 0.8
 """The fraction of the token's TTL after which it is renewed."""
@@ -42,17 +41,12 @@ class ServiceToken:
     """Obtains and renews the service account's token, which is stored in `Authorizer.own`."""
 
     def __init__(
-        self,
-        kernel: Kernel,
-        settings: AuthSettings,
-        log: AuthLog,
-        secrets: SecretChecker,
-        issuer: TokenIssuer,
+        self, kernel: Kernel, log: AuthLog, secrets: SecretChecker, issuer: TokenIssuer
     ) -> None:
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
-        self._settings = settings
+        self._settings = kernel.settings.auth
         self._log = log
         self._secrets = secrets
         self._issuer = issuer

@@ -129,10 +129,9 @@ class Databases(Handle):
         leader_tasks: LeaderTasks,
         application: ApplicationFinder,
         *,
-        name: str,
         offer: Callable[[Service], None],
     ) -> None:
-        """`name` is this node's name, and `offer` is a callback that starts serving a service."""
+        """`offer` is a callback that starts serving a service."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._discovery = discovery
@@ -140,7 +139,7 @@ class Databases(Handle):
         self._config = config
         self._events = events
         self._event_writer = writer
-        self._node_name = name
+        self._node_name = kernel.name
         self._offer_service = offer
         self._tasks = tasks
         self._leader_tasks = leader_tasks

@@ -39,23 +39,9 @@ if TYPE_CHECKING:
 
 
 class EventParts:
-    """A node's event store, and what writes to it, reads from it and consumes it.
+    """A node's event store, and what writes to it, reads from it and consumes it."""
 
-    Args:
-        name: The name of this node.
-        origin: Labels published events. This is the service name, or else the node name.
-    """
-
-    def __init__(
-        self,
-        kernel: Kernel,
-        messages: MessageBus,
-        groups: GroupStateMachine,
-        eligibility: Eligibility,
-        *,
-        name: str,
-        origin: str,
-    ) -> None:
+    def __init__(self, kernel: Kernel, messages: MessageBus, eligibility: Eligibility) -> None:
         self._clock = kernel.runtime.clock
 
         # Where events are stored. A client has no log of its own, so it uses that of a member.
@@ -68,21 +54,21 @@ class EventParts:
         self.store: EventStore = self.log or RemoteLog(kernel)
         self.broker = _open_broker(kernel)
 
+        origin = kernel.local.service or kernel.name
         self.writer = EventWriter(kernel, self.publisher, self.broker, messages, origin)
         self.reads = StoreReads(kernel, self.store, self.broker)
 
         # Consumer groups.
+        groups = GroupStateMachine()
         self.consumer_groups = ConsumerGroups(
-            kernel, groups, self.store, name, self.writer.append_dead_letter, eligibility
+            kernel, groups, self.store, kernel.name, self.writer.append_dead_letter, eligibility
         )
         if self.log is not None:
             self.log.on_expired(self.consumer_groups.expired)
 
         # Monitoring, and the operator's remedies for failing events.
         self._lag = LagMeter(groups, self.reads, self.broker)
-        self.failures = EventFailures(
-            kernel, self.store, self.broker, groups, name, self.writer, self.reads
-        )
+        self.failures = EventFailures(kernel, self.broker, groups, self.writer, self.reads)
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("consumer_lag", self._lag.collect)
 

@@ -51,11 +51,9 @@ class Logs(Handle):
         ...     print(line.node, line.text, line.fields)
     """
 
-    def __init__(
-        self, kernel: Kernel, name: str, discovery: Discovery, levels: LevelOverrides
-    ) -> None:
+    def __init__(self, kernel: Kernel, discovery: Discovery, levels: LevelOverrides) -> None:
         self._kernel = kernel
-        self._name = name
+        self._name = kernel.name
         self._levels = levels
         self._discovery = discovery
         self._query = ClusterQuery[list[LogLine]](

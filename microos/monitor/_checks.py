@@ -83,22 +83,17 @@ class CheckResult(msgspec.Struct, frozen=True):
 
 
 class CheckRunner:
-    """Runs a node's health checks.
+    """Runs a node's health checks."""
 
-    Args:
-        name: The node's name.
-    """
-
-    def __init__(self, kernel: Kernel, name: str, eligibility: Eligibility) -> None:
+    def __init__(self, kernel: Kernel, eligibility: Eligibility) -> None:
         self._kernel = kernel
         self._eligibility = eligibility
-        self._name = name
         self._running: list[_RunningCheck] = []
 
     def add(self, checks: Sequence[BoundCheck]) -> None:
         """Schedule checks, deferring their first run until the node has started."""
         for each in checks:
-            running = _RunningCheck(self._kernel, self._name, *each, self._announce)
+            running = _RunningCheck(self._kernel, *each, self._announce)
             self._running.append(running)
             self._kernel.tasks.on_serving(partial(self._repeat_until_stopping, running))
         self._update_eligibility()
@@ -139,7 +134,6 @@ class _RunningCheck:
     def __init__(
         self,
         kernel: Kernel,
-        node: str,
         check: HealthCheck,
         run: Callable[[], Awaitable[Any]],
         changed: Callable[[], None],
@@ -153,7 +147,7 @@ class _RunningCheck:
         self._failures = 0
         """The number of consecutive failures."""
         self.can_be_critical = check.critical
-        self.result = CheckResult(check.service, check.name, node)
+        self.result = CheckResult(check.service, check.name, kernel.name)
 
     async def repeat(self) -> None:
         """Run the check periodically until cancelled.

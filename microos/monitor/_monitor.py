@@ -17,14 +17,13 @@ from microos._base.arguments import require_seconds, require_str
 from microos._base.security.access import AccessDenied
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.execution.handle import Handle, any_thread
-from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, health_of
-from microos.discovery._discovery import Discovery, nodes_serving
+from microos.discovery._discovery import nodes_serving
 from microos.discovery._record import services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.monitor._findings import Finding
-from microos.monitor._inventory import Inventory, Outage
-from microos.monitor._reports import ClusterChecks, HealthReports, ServiceHealth
+from microos.monitor._inventory import Outage
+from microos.monitor._reports import ClusterChecks, ServiceHealth
 from microos.monitor._snapshot import HealthSources
 from microos.monitor._usage import ClusterUsage
 
@@ -98,18 +97,11 @@ class Monitor(Handle):
         stock passing
     """
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        discovery: Discovery,
-        inventory: Inventory,
-        reports: HealthReports,
-        sources: HealthSources,
-    ) -> None:
-        self._kernel = kernel
-        self._discovery = discovery
-        self._inventory = inventory
-        self._reports = reports
+    def __init__(self, sources: HealthSources) -> None:
+        self._kernel = kernel = sources.kernel
+        self._discovery = sources.discovery
+        self._inventory = sources.inventory
+        self._reports = sources.reports
         self._sources = sources
         kernel.telemetry.add_cluster_metrics("services", self._instance_counts)
         if not kernel.settings.client:

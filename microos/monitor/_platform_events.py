@@ -82,17 +82,12 @@ class _PlatformEvent(msgspec.Struct, frozen=True):
 
 
 class PlatformEvents:
-    """Observes changes in the cluster and publishes them as events.
+    """Observes changes in the cluster and publishes them as events."""
 
-    Args:
-        name: This node's name.
-    """
-
-    def __init__(self, kernel: Kernel, writer: EventWriter, name: str) -> None:
+    def __init__(self, kernel: Kernel, writer: EventWriter) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._writer = writer
-        self._name = name
         self._queue: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
         self._members: dict[NodeId, GossipMember] = {}
@@ -130,7 +125,7 @@ class PlatformEvents:
             batch = self._take()
             if batch:
                 try:
-                    await self._publish(batch, self._name, QUEUE_TTL)
+                    await self._publish(batch, self._kernel.name, QUEUE_TTL)
                 except UnavailableError:  # For example, this node's disk has failed for a moment.
                     self._queue.extendleft(reversed(batch))
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
@@ -184,7 +179,7 @@ class PlatformEvents:
             topic="microos.leader.changed",
             key="",
             id=f"{self._kernel.local.boot:x}.{event.term}",
-            value={"node": self._name, "term": event.term},
+            value={"node": self._kernel.name, "term": event.term},
         )
         self._enqueue(own_event)
 

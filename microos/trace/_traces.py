@@ -40,7 +40,6 @@ from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import MemberState
 from microos.kv._buckets import Buckets
 from microos.ring.ring import seed_of, slot_of
-from microos.settings import TraceSettings
 from microos.trace._search import TraceIndex, describe, digest_of, match, propose, rank_candidates
 
 BUCKET = "microos.traces"
@@ -160,23 +159,17 @@ class Traces(Handle):
     """
 
     def __init__(
-        self,
-        kernel: Kernel,
-        buckets: Buckets,
-        settings: TraceSettings,
-        name: str,
-        service: str,
-        exporters: Sequence[TraceExporter],
+        self, kernel: Kernel, buckets: Buckets, service: str, exporters: Sequence[TraceExporter]
     ) -> None:
         """Don't instantiate this class; use `node.traces`."""
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._recorder = kernel.telemetry.recorder
-        self._recorder.node = name
+        self._recorder.node = kernel.name
         self._recorder.service = service
 
-        self._ttl = settings.ttl
-        self._bucket = buckets.internal(BUCKET, list[Span], settings.ttl)
+        self._ttl = kernel.settings.trace.ttl
+        self._bucket = buckets.internal(BUCKET, list[Span], self._ttl)
         """The stored traces."""
         self._index = TraceIndex()
         self._seed = seed_of(BUCKET)

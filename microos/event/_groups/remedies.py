@@ -55,7 +55,7 @@ from microos.event._record import (
     decode_record,
     original_id,
 )
-from microos.event._store import EventBroker, EventStore, suppress_gap
+from microos.event._store import EventBroker, suppress_gap
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
@@ -166,29 +166,22 @@ class _Retry(msgspec.Struct, frozen=True):
 
 
 class EventFailures:
-    """Implements the methods of `Events` that concern failing events and dead letters.
-
-    Args:
-        name: The name of this node.
-    """
+    """Implements the methods of `Events` that concern failing events and dead letters."""
 
     def __init__(
         self,
         kernel: Kernel,
-        store: EventStore,
         broker: EventBroker | None,
         state_machine: GroupStateMachine,
-        name: str,
         writer: EventWriter,
         reads: StoreReads,
     ) -> None:
         self._kernel = kernel
         self._access = kernel.access
         self._clock = kernel.runtime.clock
-        self._store = store
+        self._store = reads.store
         self._broker = broker
         self._state_machine = state_machine
-        self._name = name
         self._writer = writer
         self._reads = reads
         self._expired_before = 0
@@ -492,7 +485,7 @@ class EventFailures:
 
     def operator(self) -> EventOperator:
         """Return who is acting, when and on which node, for the audit log."""
-        return EventOperator(self._clock.wall(), self._access.actor(), self._name)
+        return EventOperator(self._clock.wall(), self._access.actor(), self._kernel.name)
 
     async def _execute(self, command: OperatorCommand, timeout: float) -> GroupCommandApplied:
         return await self._kernel.log.execute(GroupStateMachine, command, timeout=timeout)
