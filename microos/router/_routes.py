@@ -190,7 +190,7 @@ class Routes(Handle):
                     continue
                 # The splits haven't changed for a whole interval, but the secret may have.
                 self._routing.set_splits(self.all(), self._read_secret())
-                if self._runs_canary_analysis():
+                if self._kernel.log.leads():
                     await self._restore_secret()
                     await self._compare()
 
@@ -209,10 +209,6 @@ class Routes(Handle):
         if self._routing.splits:
             with suppress(MicroosError):  # The next interval will try again.
                 await self._ensure_secret(ANALYSIS_INTERVAL)
-
-    def _runs_canary_analysis(self) -> bool:
-        """Return whether this node is responsible for canary analysis."""
-        return self._kernel.log.leads()
 
     async def _serve_tallies(self, call: IncomingCall) -> bytes:
         return encode(self._routing.take_tallies())

@@ -222,7 +222,12 @@ class TaskStore:
         """
         # Access is granted by function, but a lookup may have only an ID. So we check the function
         # that the response names.
-        return self._require_readable(await self._lookups.query(lookup, deadline))
+        found = await self._lookups.query(lookup, deadline)
+        if found is None:
+            return None
+        self.kernel.access.require("task.read", found.status.name)
+        compensations = tuple(map(self._hide_if_unreadable, found.compensations))
+        return msgspec.structs.replace(found, compensations=compensations)
 
     def require_cluster(self, name: str) -> None:
         """Raise if this is a script in a cluster of its own, which would take the task with it."""
@@ -243,13 +248,6 @@ class TaskStore:
     async def room_for(self, name: str, deadline: float) -> QuotaUsage:
         """Return the bytes of the quota that a function's backlog takes, and those left free."""
         return await self._rooms.query(name, deadline)
-
-    def _require_readable(self, found: FoundTask | None) -> FoundTask | None:
-        if found is None:
-            return None
-        self.kernel.access.require("task.read", found.status.name)
-        compensations = tuple(map(self._hide_if_unreadable, found.compensations))
-        return msgspec.structs.replace(found, compensations=compensations)
 
     def _hide_if_unreadable(self, compensation: TaskCompensation) -> TaskCompensation:
         is_readable = self.kernel.access.may_see("task.read", compensation.function)

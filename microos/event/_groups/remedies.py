@@ -196,7 +196,7 @@ class EventFailures:
         """Return the cluster's gauges of stuck events and dead letters, by group."""
         # If this fails, we may merely count some expired dead letters.
         with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + timeout):
-            await self._check_for_expired()
+            await self.first_position()
         groups = self.summarize(self._expired_before)
         return [
             MetricFamily(
@@ -217,14 +217,10 @@ class EventFailures:
 
     async def first_position(self) -> int:
         """Return a position below which all dead letters have expired."""
-        await self._check_for_expired()
-        return self._expired_before
-
-    async def _check_for_expired(self) -> None:
-        """Advance `_expired_before`, unless there are no dead letters that could have expired."""
         groups = self._state_machine.failures.values()
         if any(each.count(self._expired_before) for each in groups):
             self._expired_before = await self.oldest_position() or self._expired_before
+        return self._expired_before
 
     async def oldest_position(self) -> int | None:
         """Return the position of the oldest event: None if there is none, or 0 if it's unknown."""
@@ -337,16 +333,11 @@ class EventFailures:
         operation = "event.retry" if action == "retry" else "event.skip"
         self._access.require_scope(operation, "microos:event:write")
         await self._kernel.log.barrier(timeout=timeout)
-        return await self._resolve(group, int(id, 16), action, timeout)
 
-    async def _resolve(
-        self, group: str, position: int, action: FailingAction, timeout: float
-    ) -> bool:
-        """Retry or skip one failure, and return False if there was nothing to do."""
         patterns = self._require_group(group)
         by = self.operator()
 
-        reported = self._failure_at(group, position)
+        reported = self._failure_at(group, int(id, 16))
         if reported is None:
             return False
         page = await self._read_page(patterns, reported, following=())

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Awaitable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import Annotated
@@ -294,9 +294,12 @@ class MessageSender:
         failed: Collection[int],
     ) -> None:
         """Send the failed deliveries of a batch to other members of their groups, if any."""
-        for first, envelope in _by_index(envelopes).items():
+        end = 0
+        for envelope in envelopes:
+            first = end
+            end += len(envelope.subscriptions())
             receivers = []
-            for index in range(first, first + len(envelope.subscriptions())):
+            for index in range(first, end):
                 if index not in failed:
                     continue
                 if fallbacks[index]:
@@ -323,13 +326,3 @@ class MessageSender:
         with self._clock.timeout_at(self._clock.now() + EXIT_WAIT_MAX):
             while self._outboxes:
                 await self._confirmed.park()
-
-
-def _by_index(envelopes: Iterable[MessageEnvelope]) -> dict[int, MessageEnvelope]:
-    """Return the messages of a batch, each under the index of its first delivery."""
-    indexed = {}
-    index = 0
-    for envelope in envelopes:
-        indexed[index] = envelope
-        index += len(envelope.subscriptions())
-    return indexed
