@@ -143,7 +143,8 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
     |---|---|---|
     | `succeeded` | the function returned | succeeds |
     | `failed` | it raised an exception or timed out | is retried within `attempts` |
-    | `rejected` | it raised a `RejectedError`, or what `retry_on` doesn't list | fails |
+    | `rejected` | it raised a `RejectedError` | fails |
+    | `unlisted` | like `failed`, but `retry_on` doesn't list the exception | fails |
     | `unfit` | the arguments don't fit its signature | waits a while for another worker |
     | `undeclared` | the worker lacks the Django task | waits for another worker |
     | `crashed` | its process died | is retried within `max_crashes` |
@@ -156,6 +157,7 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
         "succeeded",
         "failed",
         "rejected",
+        "unlisted",
         "crashed",
         "interrupted",
         "unstarted",

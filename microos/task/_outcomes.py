@@ -147,7 +147,7 @@ class AttemptOutcomes:
         could_not_start = outcome.kind == "unstarted" and bool(outcome.error)
         if outcome.kind in ("succeeded", "rejected") or outcome.has_declared_error:
             placement.note_success(session, attempt)
-        elif outcome.kind in ("failed", "crashed") or could_not_start:
+        elif outcome.kind in ("failed", "unlisted", "crashed") or could_not_start:
             # A task that has failed before may fail anywhere, so it says nothing about the worker.
             blames_worker = could_not_start or task.failures + task.crashes == 0
             if blames_worker and not is_worker_lost:
@@ -218,7 +218,7 @@ class AttemptOutcomes:
         else:
             reason = "failed"
             task.failures += 1
-            is_retryable = outcome.kind == "failed"  # As opposed to rejected.
+            is_retryable = outcome.kind == "failed"  # As opposed to rejected or unlisted.
             may_retry = is_retryable and task.failures < function.attempts
 
         self._lifecycle.add_to_history(task, reason, outcome.error)

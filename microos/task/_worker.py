@@ -427,7 +427,7 @@ class TaskWorker:
             # The shutdown itself may be the cause, so the task's own budgets aren't charged.
             return msgspec.structs.replace(outcome, kind="interrupted", data=b"")
         if not end.may_retry:
-            return msgspec.structs.replace(outcome, kind="rejected")
+            return msgspec.structs.replace(outcome, kind="unlisted")
         if delay is None:
             backoff = self._functions[assignment.name].endpoint.options.retry_backoff
             delay = backoff.jittered_delay(assignment.setbacks, self._random)

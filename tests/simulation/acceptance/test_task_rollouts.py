@@ -18,14 +18,14 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 work = microos.remote("shop.work", returns=str)
 
 
-def shop(version: str, faults: set[str], attempts: int = 1) -> Service:
+def shop(version: str, faults: set[str], attempts: int = 1, **options: Any) -> Service:
     service = Service("shop", version=version)
 
     @service.check(every=1.0, timeout=0.5)
     async def database() -> None:
         assert f"{version} is critical" not in faults
 
-    @service.task(concurrency=2, attempts=attempts)
+    @service.task(concurrency=2, attempts=attempts, **options)
     async def work(seconds: float) -> str:
         assert f"{version} raises" not in faults
         await trio.sleep(seconds)
@@ -98,6 +98,26 @@ def test_a_broken_worker_does_not_devour_a_backlog_and_is_used_again_once_repair
         assert await one_by_one(cluster, 3) == {"2": 3}
 
     run(scenario, shop("1", faults, attempts=2), shop("2", faults, attempts=2))
+
+
+def test_a_failure_that_retry_on_does_not_list_still_counts_against_its_worker() -> None:
+    faults = {"2 raises"}
+
+    async def scenario(cluster: Cluster) -> None:
+        tasks = cluster[0].tasks
+        for _ in range(40):
+            await tasks.enqueue(work, 0.5)
+        await cluster.sleep(12.0)
+        failed = [each for each in await tasks.search() if each.state == "failed"]
+        assert 1 <= len(failed) <= 12
+        assert "failing_worker" in [each.check for each in await cluster[0].monitor.findings()]
+
+        faults.clear()
+        handle = tasks.get(failed[0].id, work)
+        await handle.retry()
+        assert await handle.result() in ("1", "2")
+
+    run(scenario, *[shop(version, faults, attempts=2, retry_on=OSError) for version in "12"])
 
 
 def test_a_task_leaves_its_region_only_if_no_worker_there_is_free() -> None:
