@@ -329,7 +329,10 @@ def _lacks(error: MicroosError, name: str) -> bool:
 
 
 def _application_classes() -> list[type[MicroosError]]:
-    """Return the error classes that the application has defined, with later siblings first."""
+    """Return the error classes that the application has defined, with later siblings first.
+
+    If a class was redefined and both versions fit equally well, `_restore` thus prefers the newer.
+    """
     classes = {}
     for kind in filter(_is_application_class, _subclasses(MicroosError)):
         if not _is_combined(kind):

@@ -175,10 +175,10 @@ class HttpCall:
         if self.has_body_failed:
             self._choice._is_excused = True
         elif self._was_never_sent(error) or self._is_ordinary():
-            pass  # The request can't be the cause, so the error counts.
+            pass  # An unsent request can't be the cause, nor can a small, well-formed one.
         elif is_timeout(error) and is_network_error(error):
             # The instance either hangs, or is waiting for a body that was shorter than announced.
-            # Only a comparison with its peers can tell which.
+            # Only a comparison with its peers can tell which, and `upstream` asks for that.
             self._choice.fail(type(error).__name__, upstream=True)
         else:
             # A healthy server hangs up on a request that is too large or arrives too slowly.

@@ -112,7 +112,9 @@ class RunnerUser:
         settings = self._kernel.settings
         identity = (
             own.task_group,
+            # A server that replaces its workers has its own runner. Other processes share one.
             own.server if own.is_supervised else "",
+            # The generation changes with each reload. Without one, the files' contents decide.
             self._generation or self._contents(),
             # With other settings, the runner might not even be able to join the cluster.
             (own.setup, own.secrets, settings.task, settings.config.namespace),

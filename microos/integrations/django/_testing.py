@@ -128,7 +128,11 @@ def run_within_test(
 async def _wait_with_successors(
     tasks: Tasks, served: Collection[str], handle: TaskHandle[Any], enqueuer: CurrentTask | None
 ) -> None:
-    """Wait for a task's attempt, and then for the tasks that couldn't start while it ran."""
+    """Wait for a task's attempt, and then for the tasks that couldn't start while it ran.
+
+    While we wait, the task may enqueue others. Their `_wait_for_attempt` follows `_enqueuers` to
+    detect a deadlock, and then leaves them to us in `_successors`.
+    """
     pending = [handle]
     while pending:
         handle = pending.pop(0)

@@ -129,7 +129,7 @@ class KeyMirror:
             # predecessor's file is removed at that point, so a crash would otherwise lose them all.
             return replica.restored if self.has_room_for_two_tables else None
         if replica.is_frozen:
-            # The other members, if there are any, are stopping too or own no keys.
+            # This node is stopping. Any other members are stopping too, or own no keys.
             return replica.store if only_current_owner(replica.ring) == replica.me else None
         is_alone = list(replica.ring.holdings) == [replica.me] and not self._has_peers()
         return replica.store if is_alone else None

@@ -97,13 +97,16 @@ async def salvage_identity(disk: Disk) -> DirectoryIdentity | None:
 async def salvage_log(disk: Disk, identity: DirectoryIdentity) -> SalvagedLog:
     """Return the directory's log or, if that is still empty, the one that was quarantined.
 
+    An intact log is read normally. Otherwise, we piece one together from the damaged or quarantined
+    files, but prefer the result of an interrupted recovery if that reaches as far.
+
     Raises:
         StorageError: If a file can't be read. That may pass, so it is no reason to give up data.
     """
     damage = ""
     try:
         loaded, _ = await read_log(disk, identity)
-        if loaded.mark is not None:
+        if loaded.mark is not None:  # Only an empty log has no snapshot.
             return SalvagedLog(
                 node_id=identity.node_id,
                 log=RaftLog(loaded.entries, loaded.mark),
