@@ -72,6 +72,9 @@ SLOW_STREAK = 2
 MEMORY = 20.0
 """The number of budgets that it takes for a higher latency to become the usual one."""
 
+DRIFT_SHARE = 0.35
+"""Without timeouts, a rising latency only becomes the usual one up to this share of the budget."""
+
 EVIDENCE_LIFETIME = 5.0
 """An endpoint forgets that it had a queue once no request has ended for this many budgets."""
 
@@ -372,13 +375,19 @@ class LoadShedder:
         """Follow a falling latency quickly, but a rising one slowly, since that may be a queue."""
         # A few requests get overtaken in any long queue, for example because they had to retry.
         has_long_polls = any(10 * each.long_polls > each.count for each in self._rounds[-2:])
+        latency = max(last.latency, TIME_MIN)
         if not self._usual or has_long_polls:
             weight = 1.0
         elif last.latency < self._usual:
             weight = 0.25
         else:
             weight = min(1.0, (last.end - last.start) / self._budget) / MEMORY
-        self._usual += weight * (max(last.latency, TIME_MIN) - self._usual)
+            # A slight overload builds its queue so slowly that the usual latency would keep up.
+            # Nothing cancels web requests, so all of them would end up late, and none be shed.
+            has_timeouts = last.late and last.finished < last.count
+            if self._usual <= SLOW_SHARE * self._budget and not has_timeouts:
+                latency = min(latency, max(self._usual, DRIFT_SHARE * self._budget))
+        self._usual += weight * (latency - self._usual)
         if last.latency < 2 * self._usual:
             self._proven_throughput = _throughput(self._rounds)
 

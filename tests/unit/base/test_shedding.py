@@ -56,6 +56,17 @@ def test_an_overloaded_server_serves_what_it_can_and_recovers_at_once(
     assert tally(after, "ok") >= 0.93 * len(after)
 
 
+def test_a_slowly_growing_queue_does_not_become_the_usual_latency(seed: int) -> None:
+    server = Server(seed, workers=1, cancels=False)
+    server.offer(0, 2, CAPACITY / 2, COST)
+    server.offer(2, 100, 1.03 * CAPACITY, COST)
+    later = server.offer(100, 150, 1.03 * CAPACITY, COST)
+
+    server.run()
+
+    assert tally(later, "ok") >= 0.6 * len(later)
+
+
 def test_cache_hits_do_not_hide_the_queue_of_the_misses(seed: int) -> None:
     server = Server(seed, workers=1)
     server.offer(0, 12, CAPACITY / 2, cost=0.0)
