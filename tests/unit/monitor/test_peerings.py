@@ -169,7 +169,7 @@ def test_all_problems_with_events_share_one_finding(seed: int) -> None:
         await world["us"].ask(0, "peering.export", name="eu", topics=["order.placed"])
         await trio.sleep(10)
         (finding,) = (await problems(world)).values()
-        assert finding.problem.startswith("peering us has lost events")
+        assert finding.problem.startswith("peering us may have lost events")
 
         world["eu"].shift_wall_clock(0, 24 * 3600)
         assert ("peering", "us", "warning") not in await problems(world)
