@@ -206,8 +206,7 @@ class Exports:
     def _is_topic_exported(self, peer: Identity, pattern: str) -> bool:
         scopes = [each for each in peer.scopes if each.startswith(EXPORT_TOPIC)]
         exported = [each.removeprefix(EXPORT_TOPIC) for each in scopes]
-        is_covered = pattern in exported if "*" in pattern else matches_any(exported, pattern)
-        return is_covered and self._may_export(topics=[pattern])
+        return matches_any(exported, pattern) and self._may_export(topics=[pattern])
 
     async def _read_events(self, peer: Identity, request: EventsRequest) -> EventBatch:
         """Return the next events to export, leaving out redeliveries and imported copies."""

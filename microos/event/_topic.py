@@ -237,7 +237,10 @@ def matches_any(patterns: Sequence[str], topic: str) -> bool:
 
 
 def topic_matches(pattern: str, topic: str, positions: Mapping[str, int] | None = None) -> bool:
-    """Return whether `topic` matches `pattern`, given its `_positions` if they are known."""
+    """Return whether `topic` matches `pattern`, given its `_positions` if they are known.
+
+    If `topic` is itself a pattern, it only matches if all of its topics do.
+    """
     before, wildcard, _ = pattern.partition("*")
     if not wildcard:
         return pattern == topic
@@ -263,7 +266,7 @@ def _match(pattern: str, topic: str, positions: Mapping[str, int]) -> bool:
         if word == "**":
             ends |= -ends  # This sets every bit above the lowest.
         elif word == "*":
-            ends <<= 1
+            ends = (ends & ~positions.get("**", 0)) << 1  # `order.*` doesn't cover `order.**`.
         else:
             ends = (ends & positions.get(word, 0)) << 1
     length = topic.count(".") + 1

@@ -555,3 +555,18 @@ def test_events_bypass_a_node_that_is_cut_off_from_the_provider(seed: int) -> No
         assert (await status_of(world, "eu"))["state"] == "degraded"
 
     run(scenario, seed, {"eu": (1,), "us": (3,)})
+
+
+def test_a_pattern_is_copied_as_long_as_the_export_covers_it(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", topics=["order.eu.**"])
+        for exported in ("order.**", "*.*.**", "order.*", "order.eu.*", "order.eu.*.**"):
+            await us.ask(0, "peering.export", name="eu", topics=[exported])
+            await us[0].events.topic("order.eu.placed", str).publish(exported)
+            await trio.sleep(4)
+
+        copies = await eu[0].events.search("order.eu.placed")
+        assert [each.value for each in copies] == ["order.**", "*.*.**"]
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
