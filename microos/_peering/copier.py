@@ -107,7 +107,10 @@ class EventCopier:
         response = await self._remote.post(connection, "events", request, REQUEST_TIMEOUT)
         with self._remote.decoding():
             batch = _decode_batch(response)
-            copies = [(position, self._copy_of(each, position)) for position, each in batch.events]
+            copies = [
+                (position, self._copy_of(record, position, batch.offset.cluster_id))
+                for position, record in batch.events
+            ]
 
         lost_at = self._clock.wall() if batch.has_gap else offset.lost_at
         final = CopyOffset(batch.offset.cluster_id, batch.offset.position, lost_at)
@@ -133,16 +136,19 @@ class EventCopier:
             emit = self._kernel.telemetry.emit
             log_event(emit, "error", "peering.events_lost", peering=copy.peering)
 
-    def _copy_of(self, record: EventRecord, position: int) -> bytes:
+    def _copy_of(self, record: EventRecord, position: int, cluster_id: str) -> bytes:
         """Return the encoded copy of an event, or raise `RemoteProtocolError` if it isn't valid."""
         if not matches_any(self._peering.topics, record.topic) or is_redelivery(record):
             raise RemoteProtocolError(f"we didn't ask for this event on topic {record.topic!r}")
         check_foreign(record)
         name = self._peering.name
+        id = effective_id(record, position)
+        if not record.id:  # A generated ID is a position, which a rebuilt cluster uses again.
+            id = f"{cluster_id[:8]}/{id}"
         copy = replace(
             record,
             # Handlers detect redeliveries by the ID, and two clusters may well use the same one.
-            id=f"{name}/{effective_id(record, position)}",
+            id=f"{name}/{id}",
             time=min(record.time, int(self._clock.wall() * 1e6)),
             span=record.span[:SPAN_HEADERS_AT],  # Keep the trace's IDs, but drop its baggage.
             cluster=name,

@@ -516,12 +516,14 @@ def test_a_provider_that_was_rebuilt_is_copied_from_its_start(seed: int) -> None
         world["us"].crash(0)
         world["us"].restart(0, disk=False)
         await world["us"].ready()
-        await world["us"][0].events.topic("order.placed", int).publish(50)
+        for number in range(50, 70):
+            await world["us"][0].events.topic("order.placed", int).publish(number)
         await world.peer("eu", "us", topics=["order.placed"])
         await trio.sleep(3)
 
         copies = await world["eu"][0].events.search("order.placed", limit=100)
-        assert [each.value for each in copies] == list(range(51))
+        assert [each.value for each in copies] == list(range(70))
+        assert len({each.id for each in copies}) == 70
 
     run(scenario, seed, {"eu": (1,), "us": (1,)})
 
