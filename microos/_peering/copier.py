@@ -30,6 +30,9 @@ REQUEST_TIMEOUT = 30.0
 
 RETRY_DELAY = 1.0
 
+STANDBY_DELAY = 5.0
+"""Seconds for which the offset must stand still before a standby asks for events itself."""
+
 OVERDUE = 3 * EVENTS_WAIT
 """Seconds without a response from which we can't assume that there are no new events."""
 
@@ -54,7 +57,9 @@ class EventCopier:
         self._remote = remote
 
         self.is_active = False
-        """Whether it is this member's turn to copy."""
+        """Whether it is this member's turn to copy. The other forwarders are standbys."""
+        self.is_standing_in = False
+        """Whether this standby's last attempt has succeeded, and nobody else has copied since."""
         self.problem = ""
         """Why the last attempt to copy has failed, or an empty string."""
         self._complete_at = self._clock.now()
@@ -70,24 +75,45 @@ class EventCopier:
         return waited if self._is_behind or waited > OVERDUE else 0.0
 
     async def run(self) -> None:
+        await self._stand_by()
         while True:
-            if not self.is_active:
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-                self._complete_at = self._clock.now()  # The lag only counts from our turn on.
-                continue
+            offset = self._offset()
             try:
                 await self._copy_batch()
+                self.is_standing_in = not self.is_active
                 self.problem = ""
                 self._lacks_space = False
                 delay = 0.0 if self._is_behind else LINGER
             except ConflictError:
+                self.is_standing_in = False
                 delay = RETRY_DELAY  # Another member is still copying, or our replica is behind.
             except MicroosError as error:
+                self.is_standing_in = False
                 self._report(error)
                 self._remote.try_next_url()
                 self._remote.close()  # A load balancer may give a new connection to another node.
                 delay = RETRY_DELAY
             await self._clock.sleep_until(self._clock.now() + delay)
+            if not self.is_standing_in or self._offset() == offset:
+                await self._stand_by()
+
+    async def _stand_by(self) -> None:
+        """Wait until it is our turn, or the offset stands still.
+
+        Usually there are just no new events. But the active member may also be the only one that
+        can't reach the other cluster, and then nobody would copy them.
+        """
+        moved_at = self._clock.now()
+        while not self.is_active and self._clock.now() < moved_at + STANDBY_DELAY:
+            offset = self._offset()
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            self._complete_at = self._clock.now()  # The lag only counts from our turn on.
+            if self._offset() != offset:
+                moved_at = self._clock.now()
+                self.is_standing_in = False
+
+    def _offset(self) -> CopyOffset:
+        return self._log.state_machine.copy_offset(self._peering.name)
 
     def _report(self, error: MicroosError) -> None:
         if not self.problem:
@@ -101,7 +127,7 @@ class EventCopier:
     async def _copy_batch(self) -> None:
         """Fetch the events after our offset, and commit them in parts that each advance it."""
         name = self._peering.name
-        offset = self._log.state_machine.copy_offset(name)
+        offset = self._offset()
         request = encode(EventsRequest(self._peering.topics, offset))
         connection = await self._remote.connect()
         response = await self._remote.post(connection, "events", request, REQUEST_TIMEOUT)

@@ -1,8 +1,8 @@
 """A node's part in peering: it stores the peerings, and runs those that fall to it.
 
 Rendezvous hashing gives each peering to `FORWARDERS` of the members that hold the log. They all
-forward calls, and the first of them also copies the events. Members may briefly disagree on who
-that is, which is harmless.
+forward calls, and the first of them also copies the events, with the others as standbys. Members
+may briefly disagree on who that is, which is harmless.
 
 Most clusters have no peering, so the other modules are imported on first use.
 """
@@ -184,7 +184,7 @@ class Peerings:
         assert self._events.log is not None
         reports = {}
         for name, duty in self._duties.items():
-            is_copying = duty.copier.is_active
+            is_copying = duty.copier.is_active or duty.copier.is_standing_in
             reports[name] = _MemberReport(
                 duty.importer.is_connected,
                 duty.importer.problem or (duty.copier.problem if is_copying else ""),
@@ -237,7 +237,8 @@ class Peerings:
             with closing(remote), closing(event_source), scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(importer.run)
-                    nursery.start_soon(copier.run)
+                    if peering.topics:
+                        nursery.start_soon(copier.run)
             if peering.name not in self._duties:  # A successor replaces the announcement itself.
                 self._catalog.publish_imported(peering.name, ())
 
