@@ -133,7 +133,8 @@ class Exports:
         names = [each for each in request.services if self._is_service_exported(peer, each)]
         services = {name: self._describe_service(name) for name in names}
         topics = [each for each in request.topics if self._is_topic_exported(peer, each)]
-        return Catalog(self._kernel.local.cluster_id.hex(), services, tuple(topics))
+        cluster_id = self._kernel.local.cluster_id.hex()
+        return Catalog(cluster_id, services, tuple(topics), self._kernel.log.has_leader)
 
     def _is_service_exported(self, peer: Identity, service: str) -> bool:
         return EXPORT_SERVICE + service in peer.scopes and self._may_export(services=[service])

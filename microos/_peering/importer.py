@@ -88,6 +88,8 @@ class ServiceImporter:
             self._announce(catalog.services, is_connected=True)
             self._polled_at = self._clock.now()
             self._set_state(is_connected=True, problem=self._remote.missing_exports(catalog))
+            if not catalog.has_leader:
+                await self._remote.look_for_leader()
         except MicroosError as error:
             if self._clock.now() < self._polled_at + HEALTH_TTL:
                 return  # One node behind the load balancer may just be restarting.

@@ -58,6 +58,8 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
     """The requested services, except for those that aren't exported."""
     topics: tuple[str, ...]
     """Likewise, the requested topic patterns."""
+    has_leader: bool = True
+    """If not, the node may be cut off from instances that other nodes can reach."""
 
 
 class CallRequest(msgspec.Struct, frozen=True, array_like=True):

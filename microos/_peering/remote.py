@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
+from itertools import cycle
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
@@ -21,6 +22,7 @@ from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, Catalog, Catal
 from microos._peering.state_machine import Peering
 from microos.errors import (
     LimitError,
+    MicroosError,
     OverloadedError,
     RemoteProtocolError,
     UnavailableError,
@@ -55,7 +57,8 @@ class RemoteCluster:
         self._http = HttpClient(runtime, ca=peering.ca)
         self.close = self._http.close
         self._url = first_url % len(peering.urls)
-        """The index of the URL in use. It only changes when that URL fails."""
+        """The index of the URL in use. It only changes when that URL fails or has no leader."""
+        self._candidates = cycle(enumerate(peering.urls))
         self._headers = {
             "authorization": "Basic " + b64encode(peering.credential.encode()).decode(),
             "content-type": MEDIA_TYPE,
@@ -63,16 +66,33 @@ class RemoteCluster:
 
     async def catalog(self) -> tuple[Catalog, float]:
         """Return the exports that we import, and the seconds that the round trip took."""
-        request = encode(CatalogRequest(self._peering.services, self._peering.topics))
         try:
-            connection = await self.connect()
-            sent_at = self._clock.now()
-            body = await self.post(connection, "catalog", request, CATALOG_TIMEOUT, CATALOG_MAX)
-            with self.decoding():
-                return _decode_catalog(body), self._clock.now() - sent_at
+            return await self._catalog_from(await self.connect())
         except (UnavailableError, UncertainError):
             self.try_next_url()
             raise
+
+    async def _catalog_from(self, connection: HttpConnection) -> tuple[Catalog, float]:
+        request = encode(CatalogRequest(self._peering.services, self._peering.topics))
+        sent_at = self._clock.now()
+        body = await self.post(connection, "catalog", request, CATALOG_TIMEOUT, CATALOG_MAX)
+        with self.decoding():
+            return _decode_catalog(body), self._clock.now() - sent_at
+
+    async def look_for_leader(self) -> None:
+        """Ask one more URL, and switch to it only if its node knows a leader.
+
+        A cluster without a quorum still serves calls. Switching blindly would send them to the
+        very nodes that it has lost.
+        """
+        index, url = next(self._candidates)
+        if index == self._url:
+            self.close()  # A load balancer may give a new connection to another node.
+        with suppress(HttpConnectError, MicroosError):
+            connection = await self._http.connect(url, CONNECT_TIMEOUT)
+            catalog, _ = await self._catalog_from(connection)
+            if catalog.has_leader:
+                self._url = index
 
     def try_next_url(self) -> None:
         self._url = (self._url + 1) % len(self._peering.urls)

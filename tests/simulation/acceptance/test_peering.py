@@ -590,3 +590,27 @@ def test_events_are_copied_while_any_forwarder_reaches_the_provider(seed: int) -
             await trio.sleep(20)  # A request that was cut off has to time out.
 
     run(scenario, seed, {"eu": (3,), "us": (1,)})
+
+
+def test_calls_bypass_a_node_that_is_cut_off_but_need_no_quorum(seed: int) -> None:
+    service = microos.Service("rate")
+
+    @service.rpc(timeout=1.0)
+    async def where() -> str:
+        return microos.current_node().name
+
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", services=["rate"])
+        us.partition([0], [1, 2])
+        await trio.sleep(30)
+        assert await eu[0].call(where) != us[0].name
+
+        us.crash(0, silent=True)
+        us.crash(2, silent=True)
+        await trio.sleep(30)
+        for _ in range(20):
+            assert await eu[0].call(where) == us[1].name
+            await trio.sleep(0.5)
+
+    run(scenario, seed, {"eu": (1,), "us": (3, service)})
