@@ -516,12 +516,14 @@ def test_a_provider_that_was_rebuilt_is_copied_from_its_start(seed: int) -> None
         world["us"].crash(0)
         world["us"].restart(0, disk=False)
         await world["us"].ready()
-        await world["us"][0].events.topic("order.placed", int).publish(50)
+        for number in range(50, 70):
+            await world["us"][0].events.topic("order.placed", int).publish(number)
         await world.peer("eu", "us", topics=["order.placed"])
         await trio.sleep(3)
 
         copies = await world["eu"][0].events.search("order.placed", limit=100)
-        assert [each.value for each in copies] == list(range(51))
+        assert [each.value for each in copies] == list(range(70))
+        assert len({each.id for each in copies}) == 70
 
     run(scenario, seed, {"eu": (1,), "us": (1,)})
 
@@ -555,3 +557,60 @@ def test_events_bypass_a_node_that_is_cut_off_from_the_provider(seed: int) -> No
         assert (await status_of(world, "eu"))["state"] == "degraded"
 
     run(scenario, seed, {"eu": (1,), "us": (3,)})
+
+
+def test_a_pattern_is_copied_as_long_as_the_export_covers_it(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", topics=["order.eu.**"])
+        for exported in ("order.**", "*.*.**", "order.*", "order.eu.*", "order.eu.*.**"):
+            await us.ask(0, "peering.export", name="eu", topics=[exported])
+            await us[0].events.topic("order.eu.placed", str).publish(exported)
+            await trio.sleep(4)
+
+        copies = await eu[0].events.search("order.eu.placed")
+        assert [each.value for each in copies] == ["order.**", "*.*.**"]
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
+
+
+def test_events_are_copied_while_any_forwarder_reaches_the_provider(seed: int) -> None:
+    async def scenario(world: Clusters) -> None:
+        await world.peer("eu", "us", topics=["order.placed"])
+        for number in range(3):  # One of them copies the events.
+            world["eu"]._rules.cut(f"eu-n{number}", "us-n0")
+            await trio.sleep(2)
+            await world["us"][0].events.topic("order.placed", int).publish(number)
+            await trio.sleep(12)
+
+            assert len(await world["eu"][0].events.search("order.placed")) == number + 1
+            status = await status_of(world, "eu")
+            assert (status["state"], status["lag"]) == ("degraded", 0)
+            world.heal()
+            await trio.sleep(20)  # A request that was cut off has to time out.
+
+    run(scenario, seed, {"eu": (3,), "us": (1,)})
+
+
+def test_calls_bypass_a_node_that_is_cut_off_but_need_no_quorum(seed: int) -> None:
+    service = microos.Service("rate")
+
+    @service.rpc(timeout=1.0)
+    async def where() -> str:
+        return microos.current_node().name
+
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", services=["rate"])
+        us.partition([0], [1, 2])
+        await trio.sleep(30)
+        assert await eu[0].call(where) != us[0].name
+
+        us.crash(0, silent=True)
+        us.crash(2, silent=True)
+        await trio.sleep(30)
+        for _ in range(20):
+            assert await eu[0].call(where) == us[1].name
+            await trio.sleep(0.5)
+
+    run(scenario, seed, {"eu": (1,), "us": (3, service)})
