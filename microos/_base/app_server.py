@@ -119,7 +119,8 @@ def is_serving_web() -> bool:
 
 def _detect_server() -> AppServer | None:
     """Return the server whose code is on the main thread's stack, or else uWSGI, or None."""
-    # An imported server is no evidence, because management commands import daphne too.
+    # An imported server is no evidence, because management commands import daphne too. We walk
+    # outward: a worker's stack leads to the code that started it, `multiprocessing` or gunicorn.
     server_name = ""
     stack = _stack_of(threading.main_thread())
     for frame in stack:
@@ -131,9 +132,10 @@ def _detect_server() -> AppServer | None:
         if module.partition(".")[0] in SERVERS:
             server_name = module.partition(".")[0]
     if server_name:
-        return AppServer(os.getpid())
+        return AppServer(os.getpid())  # This is the server's main process.
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is not None and hasattr(uwsgi, "masterpid"):
+        # uWSGI is written in C, so it has no frames. Without a master, its first worker stands in.
         pid = uwsgi.masterpid() or uwsgi.workers()[0]["pid"] or os.getpid()
         return AppServer(pid, _is_uwsgi_stopping, _uwsgi_generation(uwsgi))
     return None
@@ -208,7 +210,7 @@ def _server_of_gunicorn_worker(worker: Any) -> AppServer | None:
         if timed_out.is_set():
             return False  # gunicorn replaces a worker that it has aborted for hanging.
         master_files = platform.open_files(worker.ppid) if shares_listeners else None
-        if master_files is None:
+        if master_files is None:  # The listeners can't tell us, so guess.
             return _is_not_replacing_workers(worker.ppid, registered)
         return not listeners & master_files
 
@@ -237,7 +239,7 @@ def _is_uwsgi_stopping(registered: Collection[int]) -> bool:
 
 def _is_uvicorn_stopping(pid: int, registered: Collection[int]) -> bool:
     """Return whether uvicorn as a whole is stopping, rather than replacing this worker."""
-    with suppress(AttributeError):
+    with suppress(AttributeError):  # SIGTERM's handler may not belong to uvicorn's `Server`.
         server = _signal_receiver()
         if not server.should_exit:
             return False

@@ -51,6 +51,7 @@ def encode_in_parts(state: msgspec.Struct, *path: str) -> Iterator[bytes]:
 
 
 def _encode_items(collection: list[Any] | dict[Any, Any]) -> Iterator[bytes]:
+    """Yield a collection's MessagePack in parts. In a map, keys and values alternate."""
     items: Iterable[Any] = collection
     if isinstance(collection, dict):
         items = chain.from_iterable(collection.items())

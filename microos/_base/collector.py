@@ -64,6 +64,7 @@ def skip_last_collections() -> None:
 
 def _freeze_if_harmless(phase: str, info: dict[str, int]) -> None:
     """Skip the garbage collection at exit, unless some object still needs its finalizer."""
+    # As one of `gc.callbacks`, this is called at the start and the end of every collection.
     if phase != "start" or not sys.is_finalizing():
         return
     if gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX:

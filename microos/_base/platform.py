@@ -503,6 +503,7 @@ def _is_stateful(descriptor: int) -> bool:
         with socket.socket(fileno=os.dup(descriptor)) as copy:
             os.set_blocking(descriptor, was_blocking)  # `socket()` may have made it non-blocking.
             return copy.type != socket.SOCK_DGRAM  # syslog and StatsD only send.
+    # Readers would take each other's data. Logs, devices and directories can be shared.
     is_output = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
     return not (is_output or file_modes.S_ISCHR(mode) or file_modes.S_ISDIR(mode))
 

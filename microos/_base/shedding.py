@@ -288,13 +288,14 @@ class LoadShedder:
         """Return whether a new request would miss its deadline, given that there is a queue."""
         last = self._rounds[-1]
         if self.running < ROUND_REQUESTS:
-            return False
+            return False  # So few requests are no evidence.
         if self._is_timing_out() and last.longest > LATE_SHARE * budget:
             return True  # Timeouts keep the backlog from growing, so the test below would miss it.
 
         # The backlog that this request met includes those that ended before we saw it.
         served_meanwhile = self._rate * waited
         is_growing = self.running + served_meanwhile > last.backlog + 1
+        # Allow the backlog that drains within the budget. Up to twice the usual time is no queue.
         limit = self._rate * max(budget, 2 * self._usual)
         # Random arrivals make a backlog of n vary by up to twice the square root of n.
         margin = 0.0 if self._is_ramp else 2 * sqrt(self.running)
@@ -318,6 +319,7 @@ class LoadShedder:
         """Estimate the queueing delay (0 without a queue) and the rate at which it drains.
 
         Also note whether this is a ramp: a steady rise in latency that comes from growing traffic.
+        `admit` and `_would_be_late` go by all three. The higher the rate, the later they shed.
         """
         self._delay = 0.0
         recent = self._rounds[-2:]
@@ -349,6 +351,7 @@ class LoadShedder:
         # The mean alone also rises if a growing share of the requests misses a cache.
         maxima = [max(each.longest for each in pair) for pair in pairs]
         is_steady = self._rises(means) and self._rises(maxima) and means[1] > 2 * self._usual
+        # A higher throughput than before points to more traffic, rather than a slower dependency.
         return is_steady and _throughput(self._rounds) > self._proven_throughput
 
     def _rises(self, latencies: Sequence[float]) -> bool:
@@ -359,6 +362,7 @@ class LoadShedder:
         """Return whether the latency is rising steadily because the traffic has grown."""
         latencies = [each.latency for each in self._rounds[-4:]]
         is_steady = len(latencies) == 4 and self._rises(latencies)
+        # A queue delays every request, whereas a few slow ones would only raise the mean.
         are_equally_slow = all(each.longest < 1.3 * each.latency for each in recent)
         # The first responses from a dependency that has slowed down also get later, but are few.
         is_busy = _throughput(recent) > self._proven_throughput
@@ -387,14 +391,15 @@ class LoadShedder:
         elif last.latency < self._usual:
             weight = 0.25
         else:
+            # Follow a rise over `MEMORY` budgets, of which one round counts for at most one.
             weight = min(1.0, (last.end - last.start) / self._budget) / MEMORY
-            # A slight overload builds its queue so slowly that the usual latency would keep up.
+            # Cap the rise, or the usual latency would keep up with a queue that builds slowly.
             # Nothing cancels web requests, so all of them would end up late, and none be shed.
             has_timeouts = last.late and last.finished < last.count
             if self._usual <= SLOW_SHARE * self._budget and not has_timeouts:
                 latency = min(latency, max(self._usual, DRIFT_SHARE * self._budget))
         self._usual += weight * (latency - self._usual)
-        if last.latency < 2 * self._usual:
+        if last.latency < 2 * self._usual:  # Without a queue, we are coping with this throughput.
             self._proven_throughput = _throughput(self._rounds)
 
     # While shedding.
@@ -413,6 +418,7 @@ class LoadShedder:
         if is_over or should_probe:
             self._overload = None  # The evidence stays, until the next round replaces it.
             return False
+        # Admit a backlog that drains in an acceptable time, less what this request has `waited`.
         limit = self._rate * (self._usual + self._accepted_wait(budget + waited))
         if self.running < max(limit - self._rate * waited, LIMIT_MIN):
             overload.calm_since = min(overload.calm_since, now)
@@ -459,8 +465,8 @@ class LoadShedder:
         if now <= self._ended + EVIDENCE_LIFETIME * max(self._budget, self._usual):
             return
         self._start_over(now)
-        # Nothing cancels a web request that is stuck, for example on a dead connection. If those
-        # filled the limit, we would admit no others, and never learn that the route has recovered.
+        # Write off the backlog too, because nothing cancels a stuck web request. If those filled
+        # the limit, we would admit no others, and never learn that the route has recovered.
         self.running = 0
         self._generation += 1  # If those do end, they won't be subtracted again.
 
@@ -487,6 +493,7 @@ class LoadShedder:
         current.finished += is_finished
         current.total_latency += latency
         current.total_backlog += request.backlog
+        # `_is_machine_full` goes by this streak when there are too few requests for rounds.
         if share > SLOW_SHARE and self._extends_streak(request, latency, is_finished):
             self._slow_streak += 1
             if not is_finished:
@@ -497,6 +504,7 @@ class LoadShedder:
             current.late += 1
             current.overdue += is_finished and share > 1.0
             current.long_polls += is_finished and share > 1.0 and self._is_out_of_turn(request)
+        # `_is_out_of_turn` takes an overtaken request for a long poll. Cache hits overtake anyway.
         if share > HARMLESS_SHARE and is_finished:
             self._latest_served = max(self._latest_served, request.arrival)
         if latency > current.longest:

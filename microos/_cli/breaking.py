@@ -59,6 +59,7 @@ def breaking(
     from microos._contracts.changes import find_changes
 
     contract = load_contract(target, new)
+    # Collect a label and a contract for each old version. Several may be running at once.
     if against is None or is_service_name(against):
         running = running_contracts(target, against or contract.service, version)
         earlier = [(f"the running {old.service} {each}".rstrip(), old) for each, old in running]
@@ -119,6 +120,7 @@ def _headline(change: ContractChange) -> str:
 
 
 def _lines(change: ContractChange) -> Iterator[str]:
+    """Yield a change's verdict and headline and, below those, whom it affects and why."""
     yield f"{change.verdict:<12}{_headline(change)}"
 
     details = [change.note] if change.note else []

@@ -107,7 +107,10 @@ def generate(target: CommandTarget, source: str, version: str | None, output: st
 def load_contract(
     target: CommandTarget, source: str, version: str | None = None, missing: tuple[str, ...] = ()
 ) -> ServiceContract:
-    """Return the contract in a file, that of a service in the code, or that of a running one."""
+    """Return the contract in a file, that of a service in the code, or that of a running one.
+
+    `missing` names the client modules that the code may import although they don't exist yet.
+    """
     if is_service_name(source):
         return _only_running_contract(target, source, version)
     if version is not None:
@@ -147,6 +150,7 @@ def _read(path: str) -> ServiceContract:
 
 
 def _describe_code(source: str, missing: tuple[str, ...]) -> ServiceContract:
+    """Import MODULE:ATTRIBUTE and return its contract, less what needs the `missing` clients."""
     from microos._cli.importing import TargetImportError, import_target
     from microos._cli.missing_clients import placeholders_for, remove_incomplete
     from microos.service import Service

@@ -180,6 +180,7 @@ def _require_own_project(file: Path, start: Path) -> None:
             problem = f"{entry} belongs to another user (UID {owner})"
             remedy = f"add a [tool.microos.dev] table to a pyproject.toml of your own in {start}"
             raise SettingsError([f"{problem}; {remedy}"])
+    # Nor may another user be able to plant code to import, or the address of a cluster.
     for directory in (project, project / "src", project / DEV_ADDRESS_FILE.parent):
         if problem := why_untrusted(directory):
             raise SettingsError([problem])

@@ -64,6 +64,7 @@ class _ClientImporter(Loader):
 
 
 def _placeholder(name: str) -> object:
+    """Return a stand-in for a public name that a client module lacks."""
     if name.startswith("_"):
         raise AttributeError(name)
     if name.isupper():

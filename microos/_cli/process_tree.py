@@ -108,7 +108,8 @@ def guarded_tree(descriptor: int) -> Iterator[ProcessTree]:
     death because the input ends.
 
     Args:
-        descriptor: The guard keeps this open until the tree has been terminated.
+        descriptor: The connection that holds the command's lock. The guard keeps it open until the
+            tree has been terminated, so that nobody else gets the lock before then.
     """
     with subprocess.Popen(
         [sys.executable, "-P", "-c", _GUARD],

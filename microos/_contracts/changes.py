@@ -160,6 +160,8 @@ def _merge(changes: Iterable[ContractChange]) -> list[ContractChange]:
 
 
 class _ContractPair:
+    """Yields the changes between two contracts. `budget` limits the work that they can cause."""
+
     def __init__(
         self, old: ServiceContract, new: ServiceContract, budget: ComparisonBudget
     ) -> None:
@@ -175,7 +177,7 @@ class _ContractPair:
         if flow.writer == "new":
             writer, reader = reader, writer
         tolerated = flow.harmless
-        if flow.is_opt_in:
+        if flow.is_opt_in:  # These are still reported, but mustn't rule out a union's member.
             tolerated |= {"ignored", "defaulted"}
         return SchemaComparison(writer, reader, tolerated, sends_defaults=flow.is_output)
 
@@ -238,6 +240,7 @@ class _ContractPair:
                 rendered = _rendered(old), _rendered(new)
                 yield from self._values(subject, root, *rendered, _RENDERED_RESULTS)
         else:
+            # A task's result goes to old callers, and an old one to new code, stored or directly.
             flows = _NEW_OUTPUTS, _STORED_RESULTS, _OLD_OUTPUTS
             yield from self._values(subject, root, *results, *flows)
 
@@ -265,7 +268,7 @@ class _ContractPair:
             for base in sorted(after - before):
                 change = f"now derives from {base}"
                 if base in self._new.errors:
-                    yield ContractChange(subject, "", change, "compatible")
+                    yield ContractChange(subject, "", change, "compatible")  # It isn't built in.
                 else:
                     note = "the built-in class determines retries and the HTTP status"
                     yield ContractChange(subject, "", change, "breaking", CALLERS, note)
@@ -296,6 +299,7 @@ class _ContractPair:
 
     def _own_subscribers(self, subject: str, topic: str) -> _Changes:
         """Check that the old instances can read what the new ones publish."""
+        # A subscriber declares its own type, which may have other defaults and optional fields.
         harmless: frozenset[MismatchKind] = _NEW_OUTPUTS.harmless | {"defaulted", "default"}
         flow = _NEW_OUTPUTS._replace(affects=INSTANCES, harmless=harmless)
         old_with_old = _ContractPair(self._old, self._old, self._budget)
@@ -369,6 +373,7 @@ def _in_words(mismatch: SchemaMismatch, *, is_writer_old: bool) -> str:
         case "masked":
             return "is now a secret"
 
+    # Each of these describes what only that side has, so it may be empty.
     before, after = mismatch.sent, mismatch.accepted
     if not is_writer_old:
         before, after = after, before
@@ -457,6 +462,7 @@ _OPTIONS = [
 def _options(
     subject: str, old: DescribedFunction, new: DescribedFunction, senders: Parties
 ) -> _Changes:
+    """Yield a change for each option that differs. A harmful one breaks the `senders`."""
     for option in _OPTIONS:
         before, after = getattr(old, option, None), getattr(new, option, None)
         if before == after:

@@ -63,10 +63,11 @@ class _ClientWriter:
 
         bases = {name: error.bases for name, error in contract.errors.items()}
         for name in TopologicalSorter(bases).static_order():
-            if name in contract.errors:
+            if name in contract.errors:  # The others are built-in base classes.
                 yield from self._error(name)
 
         stubs = [line for name, each in contract.functions() for line in self._stub(name, each)]
+        # Define the placeholder for defaults that only the provider knows, if a stub uses it.
         if any(PROVIDER_DEFAULT in line for line in stubs):
             yield f"{PROVIDER_DEFAULT}: Any = {literal(PROVIDER_DEFAULT)}"
         yield from stubs
@@ -84,7 +85,7 @@ class _ClientWriter:
         error = self._contract.errors[name]
         class_name = self._error_names[name]
         header = [self._error_names.get(base, base) for base in error.bases]
-        if class_name != name:
+        if class_name != name:  # We had to rename the class, but its name on the wire must stay.
             header.append(f"name={literal(name)}")
         yield f"class {class_name}({', '.join(header)}):"
         if error.description:
@@ -96,7 +97,7 @@ class _ClientWriter:
         fields = error.fields["properties"]
         if not fields:
             return
-        scope = NameScope(fields)
+        scope = NameScope(fields)  # A field may itself be called `self` or `message`.
         this = scope.claim("self")
         message = scope.claim("message")
         keywords = []
@@ -114,6 +115,7 @@ class _ClientWriter:
         yield from (f"        {this}.{field} = {field}" for field in fields)
 
     def _stub(self, name: str, function: DescribedFunction) -> Iterator[str]:
+        """Yield the lines of the `@microos.remote` function for an endpoint or a task."""
         options = [
             literal(f"{self._contract.service}.{name}"),
             f"task={name in self._contract.tasks}",
@@ -132,7 +134,7 @@ class _ClientWriter:
             yield f"    {literal(function.description)}"
         yield "    raise NotImplementedError"
         if function.yields is not None:
-            yield "    yield"
+            yield "    yield"  # This makes a stream's stub an async generator.
 
     def _parameters(self, function: DescribedFunction) -> str:
         parameters = function.parameters()
@@ -177,6 +179,7 @@ def _options(function: DescribedFunction, *names: str) -> dict[str, Any]:
 
 
 def _used_schemas(contract: ServiceContract) -> Iterator[Schema]:
+    """Yield every schema for which the client needs a type annotation."""
     for _, function in contract.functions():
         yield from (parameter.schema for parameter in function.parameters())
         yield function.result
@@ -196,7 +199,7 @@ def _with_tidy_imports(module: ast.Module) -> str:
             case ast.Name(name, ast.Load()):
                 used.add(name)
             case ast.Call(ast.Name("TypeAliasType"), [_, ast.Constant(str(quoted))]):
-                used.update(re.findall(r"\w+", quoted))
+                used.update(re.findall(r"\w+", quoted))  # A recursive alias has its type in quotes.
 
     docstring, *statements = module.body
     imports = [each for each in statements if isinstance(each, ast.Import | ast.ImportFrom)]

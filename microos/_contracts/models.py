@@ -123,6 +123,7 @@ class GeneratedModels:
     # Outlines.
 
     def _class_outline(self, schema: Schema) -> Schema:
+        """Outline an enum or a record. Of extra fields, keep only whether they are allowed."""
         if "enum" in schema:
             return _enum_outline(schema)
         names = self._field_names(schema)
@@ -195,6 +196,7 @@ class GeneratedModels:
         return array.get("uniqueItems", False) and self._is_hashable(array.get("items", True))
 
     def _is_hashable(self, schema: Schema | bool) -> bool:
+        """Return whether the Python type that we generate for a schema can be an item of a set."""
         if isinstance(schema, bool):
             return False
         match kind := _kind_of(schema):
@@ -227,12 +229,13 @@ class GeneratedModels:
         """Add the defaults, aliases and descriptions to the fields that the library has written."""
         has_alias = False
         has_unknown_default = False
-        never_none = []
+        never_none = []  # The fields that accept None here, but not at the provider.
         for key, field in zip(self._field_names(model), _fields_of(written), strict=True):
             schema = model["properties"][key]
             annotation = ast.unparse(field.annotation)
 
             if key in model.get("required", ()):
+                # A field with only one possible value gets that as its default.
                 is_tag = _kind_of(schema) == "literal" and len(_values(schema)) == 1
                 default = literal(_values(schema)[0]) if is_tag else None
             elif (default := self.default(schema)) is None:
@@ -256,7 +259,7 @@ class GeneratedModels:
 
         if has_alias:  # Type checkers expect the attribute's name in the constructor.
             written.keywords.append(ast.keyword("validate_by_name", ast.Constant(True)))
-        if has_unknown_default:
+        if has_unknown_default:  # This attribute tells the codec to leave out those Nones.
             written.body += ast.parse(f"{OMITS_UNSET} = {literal(tuple(never_none))}").body
 
     def _accepts_none(self, schema: Schema) -> bool:
@@ -267,6 +270,7 @@ class GeneratedModels:
 
     def _aliases(self, aliases: Mapping[str, Schema]) -> list[str]:
         """Define each alias after those that it needs, or in quotes if it is recursive."""
+        # Blank out the classes, so that only a chain of aliases counts as a need or a cycle.
         without_classes = {name: aliases.get(name, {}) for name in self._definitions}
         needs = {name: reachable(each, without_classes) for name, each in aliases.items()}
         statements = []
@@ -339,6 +343,7 @@ def _check_expansion(schemas: Sequence[Schema], aliases: Mapping[str, Schema]) -
     Python does that when it imports the client. Thirty aliases that each use the previous one twice
     fit into a tiny contract, but the import would never finish.
     """
+    # Each schema comes with its route: the aliases that were expanded to reach it.
     pending: list[tuple[Schema, tuple[str, ...]]] = [(each, ()) for each in schemas]
     for _ in range(_EXPANDED_TYPES_MAX):
         if not pending:
@@ -400,9 +405,10 @@ def _enum_outline(schema: Schema) -> Schema:
     given_names = schema.get("x-enum-varnames", [])
     if len(given_names) != len(values):
         given_names = values
-    scope = NameScope([*dir(str), *dir(int), "name", "value", "mro"])
+    scope = NameScope([*dir(str), *dir(int), "name", "value", "mro"])  # An enum inherits these.
     names = [scope.claim(str(each)) for each in given_names]
     outline: Schema = {"enum": list(range(len(values))), "x-enum-varnames": names}
+    # With a `type`, the library also derives the enum from `str` or `int`.
     if all(type(value) is str for value in values):
         return outline | {"type": "string", "enum": names}
     if all(type(value) is int for value in values):
@@ -444,7 +450,8 @@ def _referred(schema: Schema) -> str:
 def _members(schema: Schema) -> list[Schema]:
     """Return the members of a union.
 
-    No two of them may lead to the same nested schema, or the work would double with each level.
+    A list of types only counts if there is no `anyOf` or `oneOf`. Each type's copy of the schema
+    would otherwise repeat those members, and the work would double with each level.
     """
     members = [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
     if not members and isinstance(schema.get("type"), list):

@@ -180,6 +180,8 @@ class SchemaComparison:
         types = [(each, self._reader.tags(each)) for each in readable if "const" not in each]
         has_integers = any(each["type"] == "integer" for each in readable)
 
+        # A constant that the reader lists fits at once. Anything else gets a choice among the
+        # reader's types that may fit it. If there are none, the reader rejects it.
         is_rejected = False
         for alternative in written:
             if "const" in alternative and repr(alternative["const"]) in constants:
@@ -297,6 +299,7 @@ class SchemaComparison:
             written, readable = _item(sent, index), _item(accepted, index)
             if written is not False and readable is not False:
                 yield _Nested(path, written, readable)
+                # The defaults only matter if the writer may leave this item out.
                 if index >= sent.get("minItems", 0) and not self._sends_defaults:
                     yield from self.compare_defaults(path, written, readable)
             elif written is not False:
@@ -319,6 +322,7 @@ class SchemaComparison:
             path = f".{name}"
             written = sent_fields.get(name, _other_entries(sent))
             readable = accepted_fields.get(name, _other_entries(accepted))
+            # First report a field that one side may lack. If both can have it, compare its types.
             if name in required and name not in always_sent:
                 yield SchemaMismatch("omitted" if name in sent_fields else "missing", path)
             elif name not in sent_fields:
@@ -360,7 +364,7 @@ class SchemaComparison:
             if ours == theirs:
                 continue
             types = [each for each in self._writer.alternatives(schema) if "const" not in each]
-            match types, ours, theirs:
+            match types, ours, theirs:  # Only look closer if the schema leaves a single type.
                 case [{"properties": fields}], dict(), dict():
                     # A field that only one of the records has is reported by itself.
                     shared = ours.keys() & theirs.keys()
@@ -380,6 +384,7 @@ class SchemaComparison:
             ours, theirs = pending.pop()
             if type(ours) is not type(theirs) or ours != theirs:
                 return False
+            # Descend even though they are equal, to find references and to tell 1 from True.
             if isinstance(ours, list):
                 pending += zip(ours, theirs, strict=True)
             elif isinstance(ours, dict):
@@ -423,6 +428,7 @@ def _may_fit(sent: Schema, accepted: Schema) -> bool:
         return True  # `_compare_constrained` judges the latter.
     if sent["type"] != accepted["type"] and types != ("integer", "number"):
         return False
+    # If the reader has a pattern or a format, the writer needs one too. `_compare` compares them.
     if "const" not in sent and not _textual_constraints(accepted) <= _textual_constraints(sent):
         return False
     if accepted.get("uniqueItems") and not sent.get("uniqueItems"):
@@ -439,6 +445,7 @@ def _textual_constraints(schema: Schema) -> set[str]:
 
 
 def _fits_length(sent: Schema, accepted: Schema) -> bool:
+    """Return whether every string, array or object that may be sent has an acceptable size."""
     if isinstance(sent.get("const"), str):
         sent = dict.fromkeys(("minLength", "maxLength"), len(sent["const"]))
     return all(
@@ -464,6 +471,7 @@ def _fits_range(sent: Schema, accepted: Schema) -> bool:
     if "const" in sent and sent["type"] in ("integer", "number"):
         sent = sent | dict.fromkeys(("minimum", "maximum", "multipleOf"), sent["const"])
     if accepted.get("multipleOf"):
+        # The writer's step must be a multiple of the reader's. Via `str`, 0.1 is exactly 1/10.
         step = sent.get("multipleOf", 1 if sent["type"] == "integer" else None)
         if step is None or Fraction(str(step)) % Fraction(str(accepted["multipleOf"])):
             return False
@@ -473,6 +481,7 @@ def _fits_range(sent: Schema, accepted: Schema) -> bool:
 
 def _tightness(schema: Schema, inclusive: str, exclusive: str, sign: int) -> tuple[float, bool]:
     """Return one end of a range and whether it is excluded, such that tighter ends are greater."""
+    # `inclusive` and `exclusive` are the end's keywords. `sign` is -1 for the upper end, else 1.
     ends = [
         (sign * schema[key], key == exclusive) for key in (inclusive, exclusive) if key in schema
     ]
@@ -507,7 +516,7 @@ def _compare_other_entries(sent: Schema, accepted: Schema) -> _Findings:
         return
     if _other_entries(accepted) is False:
         yield SchemaMismatch(_fate_of_unknown_field(accepted), ".*")
-        yield _Nested("{key}", _keys(sent), STRING)
+        yield _Nested("{key}", _keys(sent), STRING)  # A record only takes strings as keys.
     else:
         yield _Nested(".*", _other_entries(sent), _other_entries(accepted))
 

@@ -178,6 +178,7 @@ def _check_identifier(name: str, place: str) -> None:
 
 
 def _check_errors(contract: ServiceContract) -> None:
+    """Raise `ValueError` unless each error's name, fields and bases can form a Python class."""
     for name, error in contract.errors.items():
         _check_identifier(name, "errors")
         for field in _convert(error.fields, _FieldsSchema, f"the fields of {name}").properties:
@@ -193,6 +194,7 @@ def _check_errors(contract: ServiceContract) -> None:
 
 
 def _check_function(contract: ServiceContract, name: str, function: DescribedFunction) -> None:
+    """Raise `ValueError` if an endpoint or a task has an invalid name, signature or `raises`."""
     place = f"{contract.service}.{name}"
     if not name or "." in name or len(place) > limits.ENDPOINT_LENGTH:
         raise ValueError(f"{place}: the name is empty, too long or contains a dot")
@@ -204,6 +206,7 @@ def _check_function(contract: ServiceContract, name: str, function: DescribedFun
         if error not in contract.errors:
             raise ValueError(f"{place}: `raises` lists {error!r}, which is missing from `errors`")
 
+    # Convert these only to check their form, on which `parameters` relies.
     _convert(function.arguments, _PositionalSchema, f"{place}: arguments")
     _convert(function.keywords, _FieldsSchema | None, f"{place}: keywords")
     _convert(function.takes, _NamedSchema | None, f"{place}: takes")

@@ -529,6 +529,7 @@ class Endpoint(TypedContract):
 
     def reject_unknown_fields(self, body: bytes, values: tuple[Any, ...]) -> None:
         """Raise `RejectedError` if decoding `body` to `values` has skipped an unknown field."""
+        # Line up the encoded arguments with our parameters, and thereby with `values`.
         sent = _split_arguments(body)
         if isinstance(sent, list):
             sent = SentArguments(positional=sent)

@@ -446,7 +446,7 @@ def _describe_errors(
 
 
 def _simple_defaults(kind: type[MicroosError]) -> dict[str, Any]:
-    """Return the constants of an error's class and the defaults of its constructor, if scalar."""
+    """Return possible defaults for an error's fields: scalars from its class or constructor."""
     values = dict(inspect.getmembers_static(kind))
     values |= {name: each.default for name, each in signature_of(kind.__init__).parameters.items()}
     simple = (str, int, float, bool, type(None))

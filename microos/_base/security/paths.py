@@ -40,6 +40,7 @@ def why_untrusted(path: Path) -> str:
 def _check_route(path: Path) -> str:
     """Return how another user could control a path, or an empty string if none can."""
     with suppress(OSError):
+        # First, could another user have created a directory or symlink on the way?
         for entry in _route_to(path):
             status = entry.lstat()
             parent = entry.parent.stat()
@@ -50,6 +51,7 @@ def _check_route(path: Path) -> str:
                     f"files in {entry.parent}; use a private directory, or run this as that user"
                 )
 
+        # Second, can another user change what it leads to?
         target = Path(os.path.realpath(path))
         if not _is_world_writable(target.stat()) or _is_in_open_volume(target):
             return ""

@@ -341,10 +341,11 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     @contextmanager
     def attempt_as_current(self, number: int) -> Iterator[None]:
         """Make one of this call's attempts the parent of a block's spans and `headers`."""
-        # The stand-in never ends, because `record_attempt` is what records an attempt.
+        # An attempt's span ID is always its call's plus its number. The stand-in only carries that
+        # ID, and never ends, because `record_attempt` is what records an attempt.
         stand_in = msgspec.structs.replace(self, kind="attempt", id=self.id + number)
         token = _current.set(stand_in)
-        tracer = external_tracer
+        tracer = external_tracer  # OpenTelemetry has a current span of its own.
         external_token = None if tracer is None else tracer.enter(stand_in)
         try:
             yield

@@ -231,7 +231,7 @@ class Codec(Generic[T]):
         try:
             finder.write(value, self.shape)
         except RecursionError:
-            return [UNKNOWN_SECRET]
+            return [UNKNOWN_SECRET]  # We may have missed some, so the whole value gets masked.
         return finder.found
 
     def render(self, value: T, where: str) -> bytes:
@@ -278,6 +278,7 @@ class Codec(Generic[T]):
 
     def _is_valid_as_written(self, data: bytes, format: Format) -> bool:
         """Return True if a quick check proves encoded models valid, which saves decoding them."""
+        # Only decoding shows what a validator changes, and resolves tags other than `UNSET`.
         if self._pydantic is None or self._may_change or not has_only_unset_tags(data):
             return False
         try:
@@ -450,7 +451,7 @@ def _has_more_fields(sent: Any, kept: Any) -> bool:
         return len(sent) > len(kept) or any(map(_has_more_fields, sent, kept))
     if type(sent) is not dict or type(kept) is not dict:
         return False
-    unset = sent.get(UNSET, {})
+    unset = sent.get(UNSET, {})  # True for each field that the sender left at its default.
     return any(
         key not in kept or _has_more_fields(value, kept[key])
         for key, value in sent.items()

@@ -84,10 +84,10 @@ class ColumnWriter(ValueWriter):
         if _may_be_circular(column, declared):
             return None
 
-        if declared.kind == "any":
+        if declared.kind == "any":  # No type is declared, so go by the values' class.
             shape = shape_of_value(column[0])
             needs_own_codec = shape.is_pydantic or has_post_init(cls)
-            needs_tag = shape.kind == "list" and cls is not list
+            needs_tag = shape.kind == "list" and cls is not list  # A tuple or a set, say.
             if needs_own_codec or needs_tag:
                 return None
         else:
@@ -104,10 +104,12 @@ class ColumnWriter(ValueWriter):
         return None
 
     def _scalars(self, column: Column, shape: Shape) -> Column | None:
+        """Write scalars of one class, if msgspec can format them or they are an enum's members."""
         cls = type(column[0])
         if cls in _FORMATTED_BY_MSGSPEC or (cls is float and all(map(isfinite, column))):
             return column
         if cls is datetime and not any(map(is_odd_offset, set(_offsets(column)))):
+            # msgspec writes UTC as `Z`, unlike `isoformat`, whose text we must match.
             return [text.replace("Z", "+00:00") for text in msgspec.to_builtins(column)]
         if issubclass(cls, Enum):
             ids = list(map(id, column))  # Hashing a member would run Python code.
@@ -124,16 +126,18 @@ class ColumnWriter(ValueWriter):
         return list(map(list, _split_like(column, written)))
 
     def _dicts(self, column: Column, shape: Shape) -> Column | None:
+        """Write the values of all dicts as one column, and pair them with their keys again."""
         keys = _flatten(column)
         if not set(map(type, keys)) <= {str} or PREFIX in "".join(keys):
             return None  # A dict with such keys may have to be wrapped in a tag.
         items = _flatten(map(dict.values, column))
         written = self.write_all(items, shape.parts[1])
         if written is items or not items:
-            return column
+            return column  # No value needed converting.
         return list(map(dict, map(zip, column, _split_like(column, written))))
 
     def _typed_dicts(self, column: Column, shape: Shape) -> Column | None:
+        """Write a column per declared key, if all dicts have the same keys in the same order."""
         keys = [key for key in column[0] if key in shape.fields]
         has_one_layout = len(set(map(tuple, column))) == 1
         if not keys or not has_one_layout:
@@ -146,10 +150,11 @@ class ColumnWriter(ValueWriter):
 
     def _records(self, records: Column, shape: Shape) -> Column | None:
         """Write each field of some records as a column, and reassemble those into a row each."""
+        # Columns only work if every record is written field by field, and has the same fields.
         fields = shape.sent_fields
         if not fields or shape.is_root_model or WHOLE_MODEL in shape.fields_with_serializers:
             return None
-        if shape.omits_unset:  # Its records don't all have the same fields.
+        if shape.omits_unset:
             return None
         try:
             columns = {field.key: _attributes(records, field.name) for field in fields}
@@ -159,7 +164,7 @@ class ColumnWriter(ValueWriter):
         if any(msgspec.UnsetType in each for each in classes.values()):
             return None
 
-        serialized = []
+        serialized = []  # For each record, the output of its pydantic field serializers.
         if shape.fields_with_serializers:
             serialized = [self._run_serializers(record, shape) for record in records]
             if any(dump.keys() != serialized[0].keys() for dump in serialized):
@@ -210,6 +215,7 @@ def _unset_tags(models: Column, shape: Shape, columns: dict[str, Column]) -> Col
     fields_sets = list(map(_fields_set_of, models))
     always_set = set(fields_sets[0]).intersection(*fields_sets)
     sometimes_unset = set()
+    # Build a column of flags for each field. Each row of that table is then one model's tag.
     flags = dict.fromkeys(columns, [absent] * len(models))
     for name, key, is_default in default_tests(shape):
         if name in always_set or key not in columns:
@@ -253,6 +259,7 @@ def is_unchanged(before: Column, after: Column, declared: Shape) -> bool:
     """Return true only if `differences` would find none between the values of two columns."""
     shape = declared.unwrapped
     if not before or shape.kind == "any":
+        # Without a declared type, `differences` only notices a change to or from None.
         return [value is None for value in before] == [value is None for value in after]
     classes = list(map(type, before))
     if classes != list(map(type, after)):
@@ -301,6 +308,7 @@ def _are_items_unchanged(before: Column, after: Column, shape: Shape) -> bool:
 
 
 def _are_fields_unchanged(before: Column, after: Column, shape: Shape) -> bool:
+    """Like `is_unchanged`, for records. Models must also agree on which fields were set."""
     if shape.is_model and list(map(_fields_set_of, before)) != list(map(_fields_set_of, after)):
         return False
     try:

@@ -158,6 +158,7 @@ class MsgspecSchemaWriter:
         return schema
 
     def _field(self, field: inspect.Field) -> Schema:
+        """Return a field's schema, with its default if that is fixed and JSON can express it."""
         try:
             schema = self._describe(field.type)
         except TypeError as error:

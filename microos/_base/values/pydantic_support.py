@@ -351,6 +351,7 @@ class _PydanticSchemaWriter(GenerateJsonSchema):
         return in_stable_order(dft, super().encode_default(dft))
 
     def decimal_schema(self, schema: Any) -> Schema:
+        """Describe a decimal as the string that we send, but with the limits of a number."""
         described: Schema = {"type": "string", "format": "decimal"}
         for name, keyword in NUMBER_CONSTRAINTS.items():
             if name in schema:

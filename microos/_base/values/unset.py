@@ -29,7 +29,7 @@ def validate_models(plain: Any, validate: Callable[[Any], Any], writer: ValueWri
         return validate(plain)
 
     # Each pass includes more fields than the one before, so the loop terminates.
-    included: dict[int, set[str]] = {}
+    included: dict[int, set[str]] = {}  # The fields not to omit again, by their map's `id`.
     while True:
         attempt = _ValidationPass(writer, included)
         try:
@@ -133,6 +133,7 @@ class _ValidationPass:
         """Keep in `omitted` only the fields of a model whose local default isn't what was sent."""
         omitted = self.omitted.pop(map_id, None)
         if omitted:
+            # Try a quick comparison first. `_holds` also copes with aliases and encoded forms.
             defaults = vars(model) if shape.has_plain_defaults else {}
             for key, sent in omitted.items():
                 default = defaults.get(key, msgspec.UNSET)
@@ -158,6 +159,7 @@ class _ValidationPass:
         if field is None:
             return False
         default = getattr(model, field.name)
+        # Cache the default with its encoding, because most models of a class share that object.
         latest = self._latest_defaults.get(field.shape)
         if latest is None or latest[0] is not default:
             latest = default, self._writer.write(default, field.shape)
@@ -177,7 +179,7 @@ def _match_parts(
     if is_tag(plain):
         ((name, plain),) = plain.items()
         if name == PREFIX + "dict" and isinstance(value, Mapping):
-            value = list(value.items())
+            value = list(value.items())  # This tag holds a list of key-value pairs.
     if type(plain) is dict:
         return _match_map_entries(plain, value, shape)
     return _match_list_items(plain, value, writer)

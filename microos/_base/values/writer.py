@@ -478,9 +478,10 @@ def default_tests(shape: Shape) -> list[tuple[str, str, Callable[[Any], bool]]]:
 def _default_test(field: RecordField) -> Callable[[Any], bool]:
     """Return a test of whether the decoder can restore an unset value from the field's default."""
     default = field.info.default
-    if get_origin(field.info.annotation) is Literal:  # A union may need it to pick a member.
+    if get_origin(field.info.annotation) is Literal:  # Keep it, as it may pick a union's member.
         return lambda value: value is None and default is None
     if field.info.default_factory is not None:
+        # A factory's result may vary, so only count on one like `list`, which gives an empty one.
         return lambda value: isinstance(value, _CONTAINERS) and not value
     return lambda value: value is default or is_equal(value, default)
 

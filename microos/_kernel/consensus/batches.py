@@ -322,13 +322,13 @@ class _RequestQueue(Generic[T, R]):
 
     def _refuse_late(self) -> None:
         """Fail the application's waiting requests that the next batch would be too late for."""
-        window = self._target.window
+        window = self._target.window  # It estimates how long a write takes, or 0 if unknown.
         if not window.time_needed:
             return
         now = self._scheduler.now()
         done_at = now + window.time_needed
         for request in [each for each in self._waiting if each.finish_by < done_at]:
-            request.has_timed_out = True
+            request.has_timed_out = True  # The queue's statistics count it as a timeout.
             self._fail(request, window.rejection(now))
 
     async def _let_next_batch_fill(self, last_size: int, last_started: float) -> None:

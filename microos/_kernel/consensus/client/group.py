@@ -427,6 +427,7 @@ class ClientGroup:
         await self._run_stream(feed, request)
 
     def _new_receiver(self) -> ItemReceiver[FeedResponse]:
+        """Return a receiver for the messages that a member streams in reply to a `FEED` call."""
         return ItemReceiver[FeedResponse](
             FEED,
             FeedResponse,
@@ -437,6 +438,7 @@ class ClientGroup:
 
     async def load_last_known(self, member: NodeId) -> bool:
         """Load a member's stale copy if this node has no state, and return whether it has now."""
+        # No majority has confirmed this copy, so there is no freshness check to record.
         feed = _OpenFeed(member, self._new_receiver(), checked_at=-inf, read_index=Index(0))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._request_feed, feed, FeedRequest(wants_last_known=True))
@@ -457,7 +459,7 @@ class ClientGroup:
         if not self._needs_snapshot or self.stream.member is not None:
             return False
         if not self._origin.cluster:
-            return True
+            return True  # This node has no cluster's history to lose.
         # Only a majority may move a former member to an earlier index, or to another history.
         return (
             last_chunk.cluster == self._origin.cluster
@@ -544,19 +546,19 @@ class ClientGroup:
     async def _return_to_region(self, member: NodeId) -> None:
         """Leave a follower in another region, through which every command takes a detour."""
         if member == self.leader or self._next_member is not None:
-            return
+            return  # Commands take no detour, or a move is already under way.
         if member in self._parts.members.with_log_in_region():
             return
         nearby = self._chooser.choose(self._usable_in_region(), self._parts.members.nearest)
         if nearby is None:
             return
-        try:
+        try:  # Check that the nearby member can reach a majority.
             await self._calls.attempt(nearby, FRESHNESS, b"", self._clock.now() + VACANCY_TIMEOUT)
         except MicroosError:
             self._chooser.report_failure(nearby)  # The current member still works, so stay with it.
         else:
             self._next_member = nearby
-            self._stream_scope.cancel()
+            self._stream_scope.cancel()  # Once the stream has ended, we follow `_next_member`.
 
     async def _move_to_leader_if_busy(self, member: NodeId) -> None:
         """Leave `member` for the leader, if enough commands were sent since the last check."""

@@ -184,9 +184,9 @@ class NodeFiles:
 
         salvaged = await salvage_log(self._disk, self.identity)
         voters = salvaged.log.configuration.voters or cluster.voters
-        remembered = await self.remembered()
+        remembered = await self.remembered()  # The member list that the previous run has saved.
         if remembered is None or salvaged.peers(remembered.members):
-            return False
+            return False  # Another node may hold the log too.
         return voters == (self.identity.node_id,)
 
     async def _load_cluster(self) -> InitialCluster:
@@ -302,6 +302,7 @@ class NodeFiles:
 
     async def _record_creation(self, wal: WriteAheadLog) -> None:
         """Record that the log exists, before it holds any vote or entry. On error, close it."""
+        # From now on, a missing log counts as lost, instead of being replaced with an empty one.
         identity = msgspec.structs.replace(self.identity, is_log_pending=False)
         try:
             await save_identity(self._disk, identity)

@@ -158,7 +158,7 @@ async def _read_files(disk: Disk, prefix: str) -> dict[str, bytes]:
 def _piece_together(files: Mapping[str, bytes], identity: DirectoryIdentity) -> SalvagedLog:
     """Build a log from the newest intact snapshot in `files`, and the entries up to a gap."""
     salvaged = SalvagedLog(node_id=identity.node_id, log=RaftLog((), None))
-    records: list[WalRecord | None] = []
+    records: list[WalRecord | None] = []  # None stands where some may be missing.
     for name in sorted(name for name in files if name.endswith(SUFFIX)):
         if header := decode_header(files[name]):
             if (header.cluster, header.epoch) != (identity.cluster, identity.epoch):
@@ -166,6 +166,8 @@ def _piece_together(files: Mapping[str, bytes], identity: DirectoryIdentity) -> 
             salvaged.node_id = NodeId(header.node)
         records += intact_records(files[name], identity)
 
+    # A mark has a snapshot's index and voters. The entries need a state to start from: a snapshot
+    # or, if the first segment remains, the cluster's empty state. Without one, they are useless.
     marks = [_decode_mark(each) for each in _payloads(records, RecordKind.MARK)]
     base = _newest_snapshot(files)
     if base is None and segment_name(1) in files:

@@ -56,7 +56,8 @@ async def require_replayable(disk: Disk, identity: DirectoryIdentity) -> None:
     log = salvaged.log
     # Entries that the snapshot covers count too, because a lagging member may be sent them.
     entries = log.slice(log.first_index, log.last_index)
-    # The file with a member's keys usually reveals this earlier, but it may have been removed.
+    # `_MACHINES` is the state machine for join tokens. The file with a member's keys usually
+    # reveals their use earlier, but it may have been removed.
     if _MACHINES in _state_machines_in(entries, salvaged.snapshot):
         raise join_token_error("the data directory")
     if any(map(_is_old_command, entries)) or _has_old_worker(salvaged.snapshot):
@@ -91,6 +92,7 @@ def _is_old_command(entry: RaftEntry) -> bool:
 
 def _has_old_worker(snapshot: Sequence[bytes]) -> bool:
     """Return whether a task worker of 0.4 is registered, whose exit 0.5 treats differently."""
+    # Each chunk starts with its state machine's number. The other constants are array positions.
     state = b"".join(payload for number, _, payload in map(decode, snapshot) if number == _TASKS)
     if not state:
         return False

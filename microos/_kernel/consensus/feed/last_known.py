@@ -62,4 +62,5 @@ async def find_newest_copy(parts: GroupParts) -> KnownCopy | None:
     async with trio.open_nursery() as nursery:
         for member in parts.members.with_log():
             nursery.start_soon(ask, member)
+    # A recovery starts a new epoch, which supersedes even the higher indexes of earlier ones.
     return max(copies, key=lambda each: (each.epoch, not each.is_stale, each.index), default=None)

@@ -192,7 +192,7 @@ class StateStreamer:
 
     def _note_routine(self, entry: RoutineEntry) -> None:
         """Let an entry be streamed late, except to the followers whose sessions wait for it."""
-        self._routine.append(entry.index)
+        self._routine.append(entry.index)  # The next scan of the log won't count it as urgent.
         group = self._log.member_group
         if group is None:
             return
