@@ -202,6 +202,7 @@ class LargeWriteQueue:
     # The window.
 
     def _enter(self, permit: _Permit) -> None:
+        """Queue a write. Until it starts, even small writes of its keys must queue behind it."""
         with shared_state.lock:
             if len(self._waiting) >= limits.WAITING_WRITES_MAX:
                 self._drops += 1

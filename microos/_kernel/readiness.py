@@ -104,7 +104,7 @@ class NodeReadiness:
             callback()
 
     async def expect_state(self) -> None:
-        """Wake the waiters on `state_due` even if the state is late, and log a longer delay."""
+        """Limit how long callers wait for the state (`state_due`), and log if it stays missing."""
         with self._clock.timeout_at(self._clock.now() + STATE_EXPECTED_WITHIN):
             await self.has_state.wait()
         self.state_due.set()

@@ -357,7 +357,7 @@ class NodeTransport:
     def _may_be_graceful(self, death: MemberDied) -> bool:
         """Return whether a death may be a clean exit that we missed, and so shouldn't be logged."""
         # Nodes that stop together can miss each other's announcements. Any member that stays
-        # reports a real death.
+        # reports a real death. `refused` means that the port was closed, rather than silent.
         if self.members.health.phase == "draining" and death.refused:
             return True
         # A deployment replaces the agent just as the old task processes exit, so they have nobody

@@ -118,9 +118,10 @@ class SendWindow:
         latency = now - sent_at
         self._answered_at = now
         if sent_at >= self._filled_at:
-            self._filled_at = inf
+            self._filled_at = inf  # The backlog moves, so `record_send` can stop timing it.
         if latency < self._baseline:
             self._baseline = latency
+        # The window stays unlimited until an answer is slow.
         if latency < QUICK and self.size == inf:
             return
         self._resize(max(latency, QUICK), in_flight)
@@ -129,6 +130,7 @@ class SendWindow:
             # confirmed one, so the destination is merely slow, and the limit can go.
             self.size = self._frozen_at = inf
 
+        # Track each round's worst latency. A round ends when a write sent during it is answered.
         if sent_at >= self._round_began_at:
             self._round_began_at = now
             self._last_round = self._this_round

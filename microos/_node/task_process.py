@@ -132,7 +132,7 @@ def run_fork_server(channel: int) -> NoReturn:
         parent.send(ForkServerLoaded("importing the application opens a node"))
         exit_now(0)
 
-    own_descriptors = platform.stateful_descriptors()
+    own_descriptors = platform.stateful_descriptors()  # Any later ones are the application's.
     try:
         loaded = load_application(application, node_for_lazy=give_up)
         pause_log_threads()
@@ -355,6 +355,7 @@ async def _follow_agent(kernel: Kernel, directory: Path) -> None:
     live: list[WorkerRegistration] = []
     pacer = ReadPacer(kernel)
     while True:
+        # While there is no member, poll often (None), and let requests wait (`restarts_voter`).
         await pacer.pause(Registrations(live, {}) if known else None, AGENT_POLL_INTERVAL)
         live = await trio.to_thread.run_sync(live_processes, directory, abandon_on_cancel=True)
         current = [each.address for each in live if each.is_member and each.address]
@@ -451,12 +452,13 @@ class _TaskProcess:
             self._opening_ended.set()
 
     def _needs_node_from_start(self, loaded: LoadedApplication) -> bool:
+        """Return whether the node must open before the first task, rather than on first use."""
         if loaded.middleware or any(each.lifespans for each in self._setup.application.services):
             return True  # The node runs middleware and lifespan hooks.
         if has_application_metrics() or span_recorder.external_tracer is not None:
             return True
         if self._nodes.early_boots:
-            return True  # Tasks can already take locks, so the parent must hear of that node.
+            return True  # An import has opened a client, whose locks the parent must know of.
         # Opening the node during a task could use up a short timeout, or fail the only attempt.
         options = [task.options for task in tasks_of(loaded.services)]
         return any(each.at_most_once or each.timeout < SHORT_TIMEOUT for each in options)
@@ -470,6 +472,7 @@ class _TaskProcess:
                 return True
             return False
 
+        # Build stand-ins for the node's `_functions` and `_host`, which `_start_using` replaces.
         setup = self._setup
         clock = SystemClock()
         clock.now()  # This binds it to our loop, so that the tasks' threads can read it too.
@@ -507,6 +510,7 @@ class _TaskProcess:
     def _wait_for_node(self) -> Node:
         """Open the node if necessary. This is called in the application's threads."""
         portal = self._host.portal
+        # `_serve` opens it in the node's thread, which therefore mustn't block here.
         if not self._is_node_usable and not portal.is_in_node_thread():
             portal.check_process()
             portal.post(self._node_wanted.set)
@@ -529,6 +533,7 @@ class _TaskProcess:
         self._parent.send(ChildOpened(node.id, (kernel.local.boot, *self._nodes.early_boots)))
         await self._registered.wait()
         if not features.host.serving.is_set():
+            # The parent's response has its current seeds, as ours may all have been replaced.
             kernel.members.update_seeds(self._seeds, [])
         await features.host.serving.wait()
 

@@ -202,7 +202,7 @@ class _TaskRunner:
         await self._follow_workers()
         self._kernel.tasks.spawn(self._worker.run)
         pacer = ReadPacer(self._kernel, STANDINGS_INTERVAL)
-        while self._name or not self._worker.is_idle:
+        while self._name or not self._worker.is_idle:  # `give_up_name` clears the name.
             await pacer.pause(self._seen, POLL_INTERVAL)
             await self._follow_workers()
         # Stop taking tasks at once, because the shutdown would cut a new one short.
@@ -215,6 +215,7 @@ class _TaskRunner:
             others = await self._registry.read()
         except OSError:
             return  # The node fails if its directory is permanently gone.
+        # Related workers include those of another deployment, which name another runner.
         related = [each for each in others.live if self.is_related(each) and each.phase == "open"]
         users = [each for each in related if self._name and each.runner == self._name]
         self._seen = others if users else None
@@ -237,7 +238,7 @@ class _TaskRunner:
         if not users and (has_successor or (is_abandoned and self._worker.is_idle)):
             await self.give_up_name()
         elif self._pool.has_lost_code and self._starter_pid not in user_pids:
-            await self.give_up_name()  # We can run nothing, but a newer worker's runner might.
+            await self.give_up_name()  # Our code is gone from disk, but a new runner may work.
 
     async def give_up_name(self) -> None:
         """Let a worker that chooses our name later, as after a rollback, start a new runner."""

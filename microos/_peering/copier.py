@@ -109,6 +109,7 @@ class EventCopier:
             batch = _decode_batch(response)
             copies = [(position, self._copy_of(each, position)) for position, each in batch.events]
 
+        # A gap means that events have expired before we copied them. The offset records when.
         lost_at = self._clock.wall() if batch.has_gap else offset.lost_at
         final = CopyOffset(batch.offset.cluster_id, batch.offset.position, lost_at)
         # A batch that is larger than its topic's quota would never fit. After such a failure, a
@@ -143,7 +144,7 @@ class EventCopier:
             record,
             # Handlers detect redeliveries by the ID, and two clusters may well use the same one.
             id=f"{name}/{effective_id(record, position)}",
-            time=min(record.time, int(self._clock.wall() * 1e6)),
+            time=min(record.time, int(self._clock.wall() * 1e6)),  # Their clock may be ahead.
             span=record.span[:SPAN_HEADERS_AT],  # Keep the trace's IDs, but drop its baggage.
             cluster=name,
         )

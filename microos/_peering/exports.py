@@ -164,6 +164,7 @@ class Exports:
         return ExportedService(health, endpoints)
 
     async def _serve_call(self, peer: Identity, request: CallRequest) -> bytes:
+        """Call an exported endpoint, and return its encoded result or error."""
         service, _, _ = request.endpoint.rpartition(".")
         if not self._is_service_exported(peer, service):
             raise UnauthorizedError(f"service {service!r} is not exported to this credential")
@@ -185,6 +186,7 @@ class Exports:
         if not any(function in each.endpoints for each in instances):
             message = f"service {service!r} has no endpoint {function!r} in the other cluster"
             raise RejectedError(message, reason="unknown_endpoint")
+        # The caller may run this call elsewhere too, which is only safe if it is idempotent.
         if request.is_repeatable and self._routing.endpoint(request.endpoint).not_idempotent:
             message = f"{request.endpoint} is not idempotent in the other cluster"
             raise UnavailableError(message, reason="not_idempotent")
@@ -233,6 +235,7 @@ class Exports:
                 events.append((stored.position, without_baggage))
         self._authorize_topics(peer, {record.topic for _, record in events})
 
+        # Report if unread events may have been discarded. A new reader (at 0) has missed none.
         has_gap = after > 0 and (after < page.expired or page.evicted > 0)
         return EventBatch(tuple(events), CopyOffset(cluster_id, page.position), end, has_gap)
 

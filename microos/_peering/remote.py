@@ -149,6 +149,7 @@ class RemoteCluster:
                 raise OverloadedError(message, reason="shed")
             raise UnavailableError(message, reason="connection_lost")
 
+        # Without our media type, the response is from a proxy or an unrelated server.
         problem = f"cluster {name!r}: {host} responded with status {status}"
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             raise LimitError(f"{problem}; raise its proxy's limit on the size of requests")
@@ -156,7 +157,7 @@ class RemoteCluster:
             # A proxy says this too if it has lost the response of a request that was executed.
             raise UncertainError(f"{problem}; check its proxy and nodes", reason="connection_lost")
         problem += ", but not as the HTTP API of microos would; check the URL and its path"
-        if status >= HTTPStatus.MULTIPLE_CHOICES:
+        if status >= HTTPStatus.MULTIPLE_CHOICES:  # A redirect or a 4xx, so nothing has run.
             raise UnavailableError(problem, reason="connection_lost")
         raise UncertainError(problem, reason="connection_lost")
 

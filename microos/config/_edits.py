@@ -71,7 +71,7 @@ class ConfigEdits:
     async def check_delete(
         self, path: str, *, namespace: str, if_version: int | None, timeout: float
     ) -> tuple[tuple[ConfigErrorDetail, ...], tuple[str, ...]]:
-        """Like `check_write`, but for `Config.delete`."""
+        """Return the validation errors that deleting would cause, and the unresponsive nodes."""
         self._cluster.require_write(namespace, parse_path(path)[0])
         command = self._cluster.build_command(
             path, None, namespace, if_version, reason="", secret=False

@@ -149,6 +149,7 @@ def removes_field_of(lower: Any, before: Any, after: Any) -> bool:
     """Return whether a change removes a field that merging over `lower` would bring back."""
     if not (is_map(lower) and is_map(before) and is_map(after)):
         return False
+    # `UNSET` isn't a field, but the tag in which an encoded model lists its unset fields.
     shared = (key for key in lower if key in before and key != UNSET)
     return any(
         key not in after or removes_field_of(lower[key], before[key], after[key]) for key in shared

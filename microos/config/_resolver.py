@@ -109,10 +109,11 @@ class ConfigResolver:
     def reject_unknown_prefix(self, path: str, namespaces: Namespaces) -> None:
         """Reject `staging:orders`, unless the cluster or a local source has such a document."""
         name = document_name(path)
+        # The suffixes cover both `name` and `name@billing`. Version 0 means it never existed.
         for namespace in namespaces:
             if any(self._state_machine.version_of(namespace, name + s) for s in self._suffixes):
                 return
-        if not _documents_named([*self._below, *self._above], name):
+        if not _documents_named([*self._below, *self._above], name):  # The local sources.
             reject_namespace_prefix(path)
 
     def environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> LocalSource:

@@ -266,7 +266,7 @@ class ApplicationOutbox:
             return connection.execute(query).first() is not None
 
     def _select_with_older(self, rows: Sequence[OutboxRow], topics: range) -> list[OutboxRow]:
-        """Return those of `rows` whose task has an older row in `topics`, apart from `rows`."""
+        """Return those of `rows` that would overtake a row of the same task left in `topics`."""
         columns = self._table.c
         # A row's ID starts with a hash of its task's ID.
         prefixes = {row: row.id[:ID_PREFIX_LENGTH] for row in rows}
@@ -278,6 +278,7 @@ class ApplicationOutbox:
         )
         with self._connections.connect() as connection:
             newest_first = connection.execute(query.order_by(columns.position.desc()))
+            # The last row of each task overwrites the others, which leaves the oldest.
             oldest = {id[:ID_PREFIX_LENGTH]: position for id, position in newest_first}
         return [row for row in rows if oldest.get(prefixes[row], row.position) < row.position]
 

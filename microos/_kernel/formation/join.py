@@ -140,7 +140,7 @@ class ClusterFinder:
             return f"waiting for a member of the cluster that is known to {', '.join(witnesses)}"
         if self.bootstrapper is None:
             return ""
-        census = self.bootstrapper.census
+        census = self.bootstrapper.census  # What the seeds have answered so far.
         if census.unanswered:
             return (
                 f"waiting for {', '.join(census.unanswered)}, which may hold a cluster's data; "
@@ -216,6 +216,7 @@ class ClusterFinder:
         elif may_have_peers:
             self.listening_time = min(settings.raft.quiet, QUIET_WITHOUT_SEEDS_MAX)
         quiet_until = clock.now() + self.listening_time
+        # A witness keeps us waiting beyond that time, except with `bootstrap=solo`.
         heeds_witnesses = may_have_peers and settings.bootstrap == "seeds"
         while clock.now() < quiet_until or (heeds_witnesses and self._witnesses()):
             await clock.sleep_until(clock.now() + POLL_INTERVAL)

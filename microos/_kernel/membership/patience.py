@@ -41,7 +41,11 @@ class Patience:
 
     @property
     def factor(self) -> float:
-        """How many times slower than ordinary the last two responses were, up to `FACTOR_MAX`."""
+        """The factor, from 1 to `FACTOR_MAX`, by which recent responses exceed `ORDINARY_LATENCY`.
+
+        The faster of the last two counts, because an election can delay one. If most members lack
+        CPU time (`follow_adverts`), we assume the worst.
+        """
         is_recent = self._clock.now() <= self._sampled_at + MEMORY
         # Trust quick responses over gossip, which reports a CPU shortage long after it has ended.
         has_recovered = is_recent and max(self._latencies) < self._ordinary_latency / 4
@@ -67,6 +71,6 @@ class Patience:
                 if member.state <= MemberState.SUSPECT and advert_of(member).has_log
             ]
         starved = self._cpu_supplies.count("starved")
-        if is_host_busy:  # Otherwise, a shortage is more likely to have been a single pause.
+        if is_host_busy:  # Otherwise, the milder "short" is more likely to be a single pause.
             starved += self._cpu_supplies.count("short")
         self._are_most_starved = 2 * starved > len(self._cpu_supplies)

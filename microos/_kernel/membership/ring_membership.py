@@ -180,7 +180,7 @@ class RingMembership:
             self._announce(is_replaceable=is_replaceable)
 
     def returning(self, own_host: str, now: float) -> dict[NodeId, float]:
-        """Return the members that are down but should soon be back, and until when to hope so."""
+        """Return the downed members that an agent should restart, and until when to expect that."""
         deadlines = {}
         for member in self._membership.members:
             deadline = member.since + REPLACEMENT_TIMEOUT

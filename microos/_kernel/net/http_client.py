@@ -431,6 +431,7 @@ class HttpConnection:
         return True
 
     async def _next_event(self) -> object:
+        """Return the next part of the response, reading no more than `bytes_left` to get it."""
         problem = "sent a response that is too large"
         try:
             while (event := self._protocol.next_event()) is h11.NEED_DATA and self.bytes_left:

@@ -310,6 +310,7 @@ class LinkManager:
         """
         self._leaving = True
         with self.clock.timeout_at(self.clock.now() + timeout):
+            # First let the handshakes that have our `Hello` finish, which adds them to `_live`.
             for requested in list(self._greeted.values()):
                 await requested.wait()
             async with trio.open_nursery() as nursery:

@@ -228,7 +228,7 @@ class _AliasedUdp:
                 datagram = self._alias.socket.recv(limits.DATAGRAM_MAX + limits.KIB)
             except OSError:
                 break  # The socket is empty or closed.
-            self._is_alone = False
+            self._is_alone = False  # So `send` must look for other containers' aliases.
             source, _, data = datagram.partition(b"\0")
             with suppress(ValueError):  # Without an address, it only announces its sender.
                 datagrams.append((data, parse_address(source.decode())))

@@ -263,6 +263,7 @@ class LmdbWriter:
             if now.st_ino != before.st_ino or now.st_size < before.st_size:
                 return True
         self._statuses = statuses
+        # The first file is the B-tree, which grows while a paused reader holds on to old pages.
         is_bloated = statuses[0].st_size > GROWTH_MAX * self._content_size + GARBAGE_MIN
         return is_bloated or bool(self._state[IS_DAMAGED])
 

@@ -47,6 +47,6 @@ async def read_log_end(disk: Disk, identity: DirectoryIdentity) -> LogEnd:
     with suppress(FileNotFoundError, struct.error):
         data = await read_file(disk, LOG_END, _POSITION.size + _CRC.size)
         end = LogEnd(*_POSITION.unpack_from(data))
-        if data == encode_log_end(end, identity):
+        if data == encode_log_end(end, identity):  # Its checksum also covers the identity.
             return end
-    return LogEnd()
+    return LogEnd()  # Every log reaches this position.

@@ -90,6 +90,7 @@ class CompanionLifetime:
                     return reason
                 await self._release_stopping_servers(_stopping_servers(others.live), users)
                 is_staying = bool(users) and self._terminate_at == inf
+            # None keeps the reads frequent, for when we have no users or have received SIGTERM.
             await self._pacer.pause(others if is_staying else None, POLL_INTERVAL)
 
     async def _users(self) -> list[WorkerRegistration]:
@@ -97,7 +98,11 @@ class CompanionLifetime:
         return [each for each in registrations.live if self._is_user(each)]
 
     def _track_servers(self, users: Sequence[WorkerRegistration]) -> None:
-        """Update which servers may start another user, and since when we have had no users."""
+        """Update which servers may start another user, and since when we have had no users.
+
+        `_reason_to_stop` counts from `_unused_at`, since when there has been neither a user nor
+        such a server. `_reason_to_retire` counts from `_deserted_at`, which ignores the servers.
+        """
         active = [each for each in users if each.has_node]
         stopping_servers = _stopping_servers(users)
         for each in active:
@@ -139,6 +144,7 @@ class CompanionLifetime:
             # Any others have to start a new companion.
             return "" if any(each.server == own.server for each in active) else "unused"
 
+        # Without a dismissal or SIGTERM (`_terminate_at`), linger in case the users are restarted.
         is_told_to_stop = bool(stopping_servers) or self._terminate_at < inf
         if not (active or self._servers) and (is_told_to_stop or now > self._unused_at + LINGER):
             return "unused"
@@ -148,6 +154,7 @@ class CompanionLifetime:
         setups = [each.setup for each in active if each.role == "worker"]
         if own.is_member and setups and own.setup not in setups:
             return "outdated"
+        # The grace period after SIGTERM is over, but users that are shutting down may still finish.
         if now > self._terminate_at and not any(each.phase == "stopping" for each in active):
             return "terminated"
         return ""
@@ -166,6 +173,7 @@ class CompanionLifetime:
         if await self._take_turn():
             return reason
 
+        # The cluster still needs us. Ask again later, and warn after each interval of waiting.
         now = self._clock.now()
         self._warn_at = min(self._warn_at, now + TURN_WARNING_INTERVAL)
         if now >= self._warn_at:
@@ -244,6 +252,7 @@ async def dismiss_companions(
     grace_used = clock.now() - kernel.members.shutdown_started_at
     await registry.update(phase="dismissing", grace_used=grace_used)
     while awaited := await _awaited_companions(registry):
+        # If our shutdown is aborted, tell the companions to abort theirs, and wait only briefly.
         if kernel.shutdown.is_aborted and registry.own.phase != "aborting":
             await registry.update(phase="aborting")
             deadline = clock.now() + LINGER
@@ -257,6 +266,7 @@ async def dismiss_companions(
             )
         await clock.sleep_until(clock.now() + EXIT_POLL_INTERVAL)
 
+    # A companion leaves its error in its registration. Raise it as our own.
     for each in (await registry.read()).all():
         if each.shutdown_error and any(each.pid == other.pid for other in dismissed):
             message, reason = each.shutdown_error

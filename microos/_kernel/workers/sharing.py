@@ -159,7 +159,7 @@ class DirectorySharing:
                     self._report_hung_companions(others.live)
                 if self._registry.own.is_member:
                     timeout = await self._follow_clients(others)
-                elif self._registry.cleans_up:
+                elif self._registry.cleans_up:  # A task runner, in a directory without a member.
                     await self._clean_up(self._kernel, others.ended)
                     timeout = RETRY_DELAY
                 else:
@@ -168,7 +168,7 @@ class DirectorySharing:
                 # Whoever locks that path next creates a new cluster, which we could never join.
                 directory = self._registry.directory
                 self._kernel.readiness.fail(f"{directory} was deleted or moved while it was in use")
-                self._kernel.quorum_check.restarts_voter = False
+                self._kernel.quorum_check.restarts_voter = False  # No agent will end the outage.
                 return
             except OSError:
                 await pacer.pause(None, REFRESH_INTERVAL, RETRY_DELAY)
@@ -209,7 +209,11 @@ class DirectorySharing:
     # A client's part.
 
     async def _follow_member(self, others: Registrations) -> float:
-        """Join the member or replace it, and return the seconds until the next look."""
+        """Join the member or replace it, and return the seconds until the next look.
+
+        Requests keep waiting for a quorum while `restarts_voter` is set. This node isn't ready
+        until `_has_member_data` is, so we look again as soon as possible until then.
+        """
         kernel = self._kernel
         own = self._registry.own
         if self._start_agent is None:
@@ -236,6 +240,7 @@ class DirectorySharing:
         return 0.0
 
     async def _replace_member(self, start_agent: Callable[[], Awaitable[None]]) -> None:
+        """Start the agent, and back off if that fails. `_finish_stop` waits for the same lock."""
         try:
             async with self._starting_agent:
                 await start_agent()
@@ -272,7 +277,11 @@ class DirectorySharing:
         return EXIT_POLL_INTERVAL  # Nothing signals that a file lock has been released.
 
     def _announce_replacement(self, clients: Sequence[WorkerRegistration]) -> None:
-        """Record whether another process would take over this member's data directory."""
+        """Record whether another process would take over this member's data directory.
+
+        Our shutdown reads `has_successor` to decide whether it is permanent. The other members read
+        the advert to decide whether to expect us back (`RingMembership.returning`).
+        """
         shutdown = self._kernel.shutdown
         own = self._registry.own
         if clients:
@@ -309,6 +318,7 @@ class DirectorySharing:
             await self._registry.remove(path)
 
     def _report_if_crashed(self, ended: WorkerRegistration) -> None:
+        """Warn if a process that has exited was a companion, and never closed its node."""
         if not (ended.is_companion and ended.has_node):
             return
         if not self._registry.is_server_running(ended.server):
@@ -324,6 +334,7 @@ class DirectorySharing:
     # Stopping.
 
     async def _announce_stop(self, deadline: float) -> None:
+        """Register as stopping and, as the member, settle whether an agent should replace us."""
         own = self._registry.own
         shutdown = self._kernel.shutdown
         with suppress(OSError):

@@ -168,6 +168,7 @@ async def kill_if_hung(
     own = registry.own
     if companion.server == own.server or companion.pid_namespace != own.pid_namespace:
         return
+    # This yields None for a process that is running, is waiting to, or can't be seen.
     read_cpu_time = partial(trio.to_thread.run_sync, platform.cpu_time_if_asleep, companion.pid)
     cpu_time = await read_cpu_time()
     for _ in range(HUNG_CHECKS):

@@ -135,6 +135,7 @@ def application_check(settings: Settings, *, is_script: bool) -> Callable[[], bo
     # A client's data directory needn't be that of the cluster which it has joined.
     data_dir = None if settings.client else settings.data_dir
     directory = data_dir and data_dir.absolute()
+    # A script qualifies if an application has run in its directory, or if it is a web server.
     # Both can change later. For example, `flask run` imports the application before it serves.
     return lambda: _has_been_served(directory) or is_serving_web()
 
@@ -209,6 +210,7 @@ def _can_only_be_joined(directory: Path) -> bool:
 
     if live_processes(directory):
         return (directory / WORKERS_DIRECTORY).stat().st_uid != os.geteuid()
+    # A daemon doesn't register as a worker does, but it listens on the control socket.
     return listener_pid(directory / NAME) not in (None, os.getpid())
 
 

@@ -39,7 +39,7 @@ async def find_local_node(plan: NodePlan, nodes: Sequence[str]) -> tuple[NodePla
     """Return the plan and the seeds for joining the first of `nodes`, or else a nearby node."""
     find = partial(_find_seeds, nodes, plan.settings.cluster)
     seeds, directory = await trio.to_thread.run_sync(find, abandon_on_cancel=True)
-    if directory is None:
+    if directory is None:  # We only have addresses, and so no socket at which to ask again.
         return plan, seeds
 
     async def start_following(kernel: Kernel) -> None:

@@ -146,7 +146,7 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
         _warn_if_not_on_volume(settings.data_dir, runtime)
 
     async with AsyncExitStack() as stack:
-        stack.callback(repeats.summarize, forget_after=0.0)
+        stack.callback(repeats.summarize, forget_after=0.0)  # Log the last counts of repeats.
         # The exporters outlive the node, which stores traces until it has left.
         exporters = await _start_exporters(stack, settings, runtime)
 
@@ -215,7 +215,7 @@ def make_observer(
     own_hosts = cache(platform.interface_addresses)
     neighbors: set[str] = set()
 
-    def is_routine(event: object) -> bool:
+    def is_muted_neighbor(event: object) -> bool:
         if logs_neighbors or not isinstance(event, MemberJoined | MemberLeft):
             return False
         if isinstance(event, MemberJoined) and event.address.host in ("::1", *own_hosts()):
@@ -227,7 +227,7 @@ def make_observer(
             observe(source, event)
         record = converter.record_of(source, event)
         if record is not None:
-            log_node_event(record, emit=observe is None and not is_routine(event))
+            log_node_event(record, emit=observe is None and not is_muted_neighbor(event))
         elif isinstance(event, MemberReaped):
             converter.forget(event.node_id)
             neighbors.discard(event.node_id)
@@ -244,14 +244,14 @@ async def _summarize_repeats(clock: SystemClock) -> None:
 
 def _tables_of(plan: NodePlan) -> TableDirectory | None:
     """Return the tables that this node writes as a directory's member, or reads as its client."""
-    if plan.disk is not None:
+    if plan.disk is not None:  # The member itself.
         directory = plan.disk.path
-    elif plan.is_directory_client and plan.registry is not None:
+    elif plan.is_directory_client and plan.registry is not None:  # One that shares its directory.
         directory = plan.registry.directory
-    elif plan.agent_dir is not None:
+    elif plan.agent_dir is not None:  # A task process, whose parent uses an agent.
         directory = plan.agent_dir
     elif plan.settings.client and plan.credential_dir and is_own_data_dir(plan.credential_dir):
-        directory = plan.credential_dir
+        directory = plan.credential_dir  # Any other client that knows the data directory.
     else:
         return None
     from microos._kernel.storage.lmdb_tables import LmdbTables  # Other nodes needn't load LMDB.

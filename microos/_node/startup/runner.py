@@ -192,11 +192,12 @@ class RunnerUser:
             await trio.sleep(RETRY_DELAY)
 
     async def _start_runner(self) -> None:
+        """Start the runner, unless we are stopping or have yet to publish its name."""
         stopping = self._kernel.shutdown.leases.stopping
         with stopping.cancels(), suppress(MicroosError):
             # Wait until we have joined, because the runner joins in the same way.
             await self._kernel.readiness.wait_ready(inf)
-        async with self._starting:
+        async with self._starting:  # Our shutdown waits for this lock.
             if not stopping.is_reached and self._registry.own.runner:
                 setup = self._setup()
                 runner = Companion(

@@ -86,9 +86,10 @@ async def enter_shared_directory(
     except OSError as error:
         _raise_unless_disk_may_be_full(error, settings)
         return None  # A node must be able to restart on a full disk, even if only on its own.
-    if disk is not None:
+    if disk is not None:  # We hold the directory, so we are its member.
         return replace(plan, registry=registry, disk=disk)
 
+    # We are a client, and need a member that responds.
     others = await registry.read()
     workers = [each for each in others.live if each.role == "worker"]
     check_secret_keys([key for each in workers for key in each.secret_keys], plan.observe)
@@ -138,12 +139,14 @@ def _is_applications_script(plan: NodePlan) -> bool:
     if plan.services or data_dir is None or current_test_run() is not None:
         return False
     has_web_application = bool(plan.role)  # A script's role is its web application's name.
+    # The file `SERVED` exists once a process with services has used the directory.
     return has_web_application or os.path.exists(data_dir / SERVED)
 
 
 def _warn_if_moved(plan: NodePlan, registry: SiblingRegistry) -> None:
     """Warn if an application starts in a new directory while it is still running in another."""
     own = registry.own
+    # A directory is new until a process with services has created the file `SERVED` in it.
     if own.role != "worker" or os.path.exists(registry.directory / SERVED):
         return
     # The sockets of the user's members are symlinks into their data directories.
@@ -187,8 +190,8 @@ def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistr
     if server is not None and server.has_workers:
         parent: int | None = server.pid
     elif settings.agent:
-        parent = parent_server() or os.getpid()
-    elif settings.seeds and not bind.first:
+        parent = parent_server() or os.getpid()  # An agent needs a directory even without a server.
+    elif settings.seeds and not bind.first:  # Port 0 stands for any free port.
         parent = None  # The seeds connect them, and they don't compete for ports.
     else:
         parent = parent_server()
@@ -296,9 +299,9 @@ async def _wait_for_member(
     with trio.move_on_after(MEMBER_TIMEOUT):
         while True:
             others = await registry.read()
-            if others.has_left_during(registry.own.server):
+            if others.has_left_during(registry.own.server):  # Through `microos leave`.
                 if registry.own.is_supervised:
-                    app_server.stop_server()
+                    app_server.stop_server()  # It would keep replacing this worker.
                 raise UnavailableError(
                     f"the node in {registry.directory} has left its cluster; to join again, stop "
                     "this application and start it anew",
@@ -311,7 +314,8 @@ async def _wait_for_member(
                 try:
                     await agent.start()
                 except MicroosError:
-                    # A worker that fails to boot takes its server down, with those that do work.
+                    # Don't raise if other nodes are open here, because a worker that fails to boot
+                    # takes its whole server down.
                     if registry.own.is_supervised and any(each.node_id for each in others.live):
                         return None
                     raise
@@ -327,6 +331,7 @@ async def _warn_if_outdated(
     differences = [name for name, value in own.setup.items() if member.setup.get(name) != value]
     if not differences or own.role != "worker":
         return
+    # A reload replaces our server's old workers, but another server's keep the member as it is.
     of_other_servers = [each for each in (await registry.read()).live if each.server != own.server]
     if any(each.role == "worker" and each.setup == member.setup for each in of_other_servers):
         log_event(

@@ -62,7 +62,7 @@ async def _is_site_down(server: AppServer, registry: SiblingRegistry | None) -> 
         workers = [each for each in (await registry.read()).live if each.role == "worker"]
         if any(each.server == registry.own.server and each.phase == "open" for each in workers):
             return False
-        registered = registry.recent_pids
+        registered = registry.recent_pids  # A worker with another PID would be a replacement.
     return await trio.to_thread.run_sync(server.is_stopping, registered, abandon_on_cancel=True)
 
 

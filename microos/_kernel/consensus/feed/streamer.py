@@ -494,10 +494,11 @@ class StateStreamer:
         if scan.scanned < applied:
             for entry in log.slice(Index(scan.scanned + 1), applied):
                 scan.delayed_bytes += entry_size(entry)
-                is_overdue = scan.delayed_bytes >= FEED_WAIT_BYTES
-                if is_overdue or self._concerns_clients(entry):
+                must_flush = scan.delayed_bytes >= FEED_WAIT_BYTES
+                if must_flush or self._concerns_clients(entry):
                     scan.due = entry.index
-                    if is_overdue or entry.index not in self._routine:
+                    # `_note_routine` has listed the entries that may wait since the last scan.
+                    if must_flush or entry.index not in self._routine:
                         scan.urgent = entry.index
                         scan.delayed_bytes = 0
             scan.scanned = applied

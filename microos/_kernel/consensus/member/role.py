@@ -214,7 +214,7 @@ class MemberRole(RaftRole):
         self._members.adverts.set_has_log(True)
 
     async def _choose_last_known(self, group: MemberGroup) -> Literal["stay", "observe"]:
-        """Settle for this node's own copy if it can't catch up, or decide to fetch another's.
+        """Return "stay" once we catch up or settle for our own copy, or "observe" to fetch one.
 
         Only an observer can load another's copy. In a member, the next leader would replay the log
         over it, and the services would see the config's whole history.
@@ -230,7 +230,7 @@ class MemberRole(RaftRole):
 
             has_quorum = group.leader is not None or (newest is not None and not newest.is_stale)
             if has_quorum and waited < CATCH_UP_TIMEOUT:
-                continue  # The config may have changed while this node was down.
+                continue  # Prefer catching up, as the config may have changed while we were down.
 
             # A node that the group may need for an election must keep its log.
             is_outside_group = (
@@ -240,10 +240,10 @@ class MemberRole(RaftRole):
                 and node_id not in newest.group
             )
             if is_outside_group and not has_quorum:
-                # Wait out an ordinary election before giving up the log.
+                # Keep the log at first, in case the group is merely electing a leader.
                 if waited > 2 * self._local.settings.raft.election_timeout_max:
                     return "observe"
-            elif is_copy(group.state_machines, node_id):
+            elif is_copy(group.state_machines, node_id):  # It reaches at least to our joining.
                 self._readiness.report_state()  # The next iteration returns "stay".
 
     async def _wait_until_no_vacancy(self, group: MemberGroup) -> FeedRequest:

@@ -232,6 +232,7 @@ def _show_deleted(written: Any, arguments: Arguments) -> Output:
 
 
 def _validation_warnings(written: Any, consequence: str) -> Output:
+    """Warn of the nodes that didn't validate a change, and of the errors that others found."""
     if missing := written.get("missing"):
         yield StderrNotice(
             f"warning: no response from {', '.join(missing)}, so the value wasn't validated on "

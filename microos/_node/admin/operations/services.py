@@ -199,6 +199,7 @@ async def contracts(
         raise RejectedError(
             f"{service} is imported from cluster {listed[0].cluster!r}; use its contract file"
         )
+    # Only our own nodes have contracts, unlike registered HTTP servers and imported instances.
     running = [each for each in listed if not (each.is_registered or each.cluster)]
     if listed and not running:
         raise RejectedError(f"{service} is a registered HTTP service, so it has no contract")

@@ -124,6 +124,7 @@ def _weighted_servers(
     best_rank = min((each.rank for each in standings.values()), default=0)
     chosen = {url: each for url, each in sorted(standings.items()) if each.rank == best_rank}
 
+    # A group is the instances that have one share of the traffic in common.
     weights = group_weights(chosen.values())
     sizes = Counter(each.group for each in chosen.values())
     return [
