@@ -138,6 +138,7 @@ class EventCopier:
                 for position, record in batch.events
             ]
 
+        # A gap means that events have expired before we copied them. The offset records when.
         lost_at = self._clock.wall() if batch.has_gap else offset.lost_at
         final = CopyOffset(batch.offset.cluster_id, batch.offset.position, lost_at)
         # A batch that is larger than its topic's quota would never fit. After such a failure, a
@@ -175,7 +176,7 @@ class EventCopier:
             record,
             # Handlers detect redeliveries by the ID, and two clusters may well use the same one.
             id=f"{name}/{id}",
-            time=min(record.time, int(self._clock.wall() * 1e6)),
+            time=min(record.time, int(self._clock.wall() * 1e6)),  # Their clock may be ahead.
             span=record.span[:SPAN_HEADERS_AT],  # Keep the trace's IDs, but drop its baggage.
             cluster=name,
         )
