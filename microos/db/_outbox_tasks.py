@@ -249,6 +249,7 @@ class TaskRelay:
                 blocked_name = name
 
         has_added_rows = _size_of(page) > size_of_others
+        # A full queue is only a problem if due rows are waiting and no row at all has moved.
         if blocked_name and not has_added_rows:
             self._note_lack_of_room(band, blocked_name)
         else:
@@ -347,6 +348,7 @@ class TaskRelay:
         await self._outbox.move(rows, band + int(due))
 
     def _note_lack_of_room(self, band: int, name: str) -> None:
+        """Report a band once `_add_rows` has found no room for it for `ROOM_PATIENCE` seconds."""
         seconds = self._clock.now() - self._full_since.setdefault(band, self._clock.now())
         if seconds >= ROOM_PATIENCE:
             self._report(

@@ -269,6 +269,7 @@ class Outbox:
         ids = []
         rows = []
         for request in requests:
+            # Several rows may have the same task ID. The relay finds them by their common prefix.
             row_id = id_prefix(request.id) + self._entropy(10).hex()
             record = encode(OutboxTask(request, now))
             rows.append({"id": row_id, "topic": topic_of(request), "record": record})

@@ -338,19 +338,20 @@ class ServiceCatalog:
 
         Otherwise, a starved or partitioned service would seem to be in a crash loop.
         """
-        presumed = self._presumed_crashes
-        if not presumed:
+        crashed_at = self._presumed_crashes
+        if not crashed_at:
             return
+        # Keep only those that are still dead. One that announced its own failure really did crash.
         self._presumed_crashes = {}
         for member in members:
             process = (member.node_id, member.boot)
-            if process not in presumed or health_of(member).has_failed:
+            if process not in crashed_at or health_of(member).has_failed:
                 continue
             if member.state is MemberState.DEAD:
-                self._presumed_crashes[process] = presumed[process]
+                self._presumed_crashes[process] = crashed_at[process]
                 continue
             for index, change in enumerate(list(self.history)):
-                if change.name == member.name and change.time >= presumed[process]:
+                if change.name == member.name and change.time >= crashed_at[process]:
                     self.history[index] = msgspec.structs.replace(change, crashed=False)
 
     def _decode_services(

@@ -87,6 +87,7 @@ class DeclaredInstance:
             await self._registry.declare(self._request, TIMEOUT)
 
     async def _try_update(self) -> None:
+        """Update the registry, or keep the error for `_why_not_ready`. Log the first in a row."""
         telemetry = self._kernel.telemetry
         try:
             with telemetry.recorder.span(INTERNAL, "registry"):

@@ -90,6 +90,7 @@ class Eligibility:
         for instance in self._catalog.instances(service):
             if instance.node == node_id:
                 return self._under_split(instance, penalty)
+        # Until it is listed, we can't tell which share the split gives it.
         return Standing(penalty + STARTING)
 
     def better_nodes(self, service: str) -> list[str]:

@@ -51,7 +51,11 @@ class Publication:
                 del self._holders[address]
 
     def is_taken(self, new: Registration) -> bool:
-        """Return whether an account's registration would newly share a published address."""
+        """Return whether an account's registration would newly share a published address.
+
+        Sharing matters if the other registration has another service and another owner, and either
+        of them opts in to Traefik. An administrator's opt-in doesn't count, as it wins anyway.
+        """
         current = self._registrations.get(new.key)
         if current is not None and current.url == new.url and not _opts_in(new):
             # Only its DNS record has changed. Whoever publishes the address that it moves to could
@@ -106,8 +110,9 @@ class Publication:
     async def _services_by_address(
         self, servers: Sequence[Instance], ports: set[int]
     ) -> dict[Address, set[str]]:
-        """Return the services on these ports, under their host names and their IP addresses."""
+        """Return the services at each address. Host names on `ports` also count under their IPs."""
         located = [(parse_address(each.service, each.url), each.service) for each in servers]
+        # A failed lookup keeps its last answer, so that a DNS outage doesn't free the address.
         resolved = {address: self._resolved.get(address, ()) for address, _ in located}
         runtime = self._kernel.runtime
 

@@ -178,11 +178,13 @@ class RegistrationTracker:
                 started_at = self._clock.now()
                 registration = self._registrations[key]
                 verdict = await self._check(registration)
+                # Only a loopback URL has a `machine`, and another tracker may be on a different
+                # one.
                 if verdict.problem and not registration.machine:
                     verdict = await self._second_opinion(registration, verdict)
 
                 state = "critical" if verdict.problem else "passing"
-                if state != registration.state or verdict.verified_ip:
+                if state != registration.state or verdict.verified_ip:  # Only set if it is new.
                     await self._commit(verdict)
 
                 # Each instance has its own phase, which spreads the checks over the interval.
@@ -237,6 +239,7 @@ class RegistrationTracker:
                 problems.append(str(error))
                 continue
             if 200 <= status < 300:
+                # There is no problem to report, and a verdict only names the IP if it has changed.
                 return self._verdict(registration, "", "" if ip == registration.verified_ip else ip)
             problems.append(f"{url.partition('?')[0]} responded with status {status}")
         return self._verdict(registration, problems[0])
@@ -322,6 +325,7 @@ class RegistrationTracker:
     def _silent_regions(self) -> set[str]:
         """Return the regions in which no node is alive and no instance passes.
 
+        Such a region may merely be cut off, so `_sweep` waits longer before removing its instances.
         The empty string stands for the instances without a zone. It is included if the nodes of a
         silent region have died, because those instances may be in that region too.
         """
@@ -345,7 +349,11 @@ class RegistrationTracker:
     def _due_change(
         self, registration: Registration, tracked: _TrackedInstance, now: float
     ) -> _Change | None:
-        """Return the command that removes a registration or marks it critical, if one is due."""
+        """Return the command that removes a registration or marks it critical, if one is due.
+
+        It is removed if its account is gone, its declarers have stopped, or it has looked abandoned
+        for too long (since `wanted_at`). It is critical if its TTL is over or nobody can check it.
+        """
         if self._has_lost_owner(registration):
             context = self._registry.audit_context("")
             return RemoveOrphan(
@@ -381,7 +389,7 @@ class RegistrationTracker:
         to the log.
         """
         owner = registration.owner
-        # Whoever counts as an administrator may never have had an account.
+        # Administrators and the users of an external provider may never have had an account.
         needs_account = not (registration.is_admin or owner.startswith(EXTERNAL_PREFIX))
         return needs_account and not self._has_account(owner)
 

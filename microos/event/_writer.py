@@ -131,7 +131,7 @@ class EventWriter:
             # the rights of the service that the row claims to come from.
             require_write_from(access, record.topic, record.origin)
         else:
-            with on_behalf_of(None):
+            with on_behalf_of(None):  # Check this process's own rights, not those of a caller.
                 self.require_write(record.topic)
 
     def write_in_turn(

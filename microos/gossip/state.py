@@ -452,7 +452,8 @@ class GossipState:
     def may_seeds_have_moved(self) -> bool:
         """Return whether this member should look for the seeds at new addresses.
 
-        One suspicion is enough, because a lone survivor takes many seconds to suspect every seed.
+        It should if all of them seem down (`must_alert_seeds`), or if any one is suspected, because
+        a lone survivor takes many seconds to suspect every seed.
         """
         if CLIENT in self.me.labels or not self.seeds:
             return False

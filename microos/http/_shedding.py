@@ -124,7 +124,7 @@ class RouteShedders:
 
     def is_enabled_for(self, node: Any) -> bool:
         """Return whether to call `admit`, given the node that is open now, if any."""
-        if node is not self._node:
+        if node is not self._node:  # Forget the previous node's measurements and settings.
             self._node = node
             self._routes = {}
             self._is_enabled = False

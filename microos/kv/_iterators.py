@@ -93,6 +93,7 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
 
     def _take_unexpired(self) -> tuple[K, Any] | None:
         """Pop the next buffered item, or return None if the caller has to ask the node instead."""
+        # A cancelled read may hold the next item, which popping the buffer would skip.
         if self._is_closed or self._has_unfinished_read or not self._items:
             return None
         _, data = self._items[0]

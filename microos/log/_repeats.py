@@ -112,6 +112,7 @@ class RepeatFilter:
             self.summarize()  # No node is open to do it for us.
 
         kind = _kind_of(record, message)
+        # A summary is logged early if its kind must make room, or its list of IDs grows too long.
         summary = None
         with self._lock:
             repetitions = self._kinds.get(kind)

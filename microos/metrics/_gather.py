@@ -344,6 +344,7 @@ class _RowCombiner:
                 yield _by_node_name(report, _non_cumulative(report))
             yield replace(_by_node_name(holder, counts | _non_cumulative(holder)), label=label)
             return
+        # Without a report, show the stored counts. Name the node only if it should have responded.
         current = processes[-1]
         if not current.has_exited and current.node_id in self._silent:
             member = self._silent.pop(current.node_id)

@@ -144,7 +144,7 @@ def _row_states(report: ClusterReport) -> Iterator[SeriesSet]:
     info: dict[SeriesKey, SeriesValue] = {}
     for each in report.rows:
         if not each.node:
-            continue
+            continue  # No node holds this label at present.
         labels = (("instance", each.label), ("service", each.service))
         up[series_key("", labels)] = float(each.is_up)
         if each.is_up:

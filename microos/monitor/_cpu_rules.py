@@ -90,6 +90,7 @@ def blame_cpu(findings: list[Finding], snapshot: ClusterSnapshot) -> list[Findin
     mistaken = [each for each in findings if _is_mistaken(each, snapshot)]
     starved = sorted(name for name, supply in snapshot.shortages.items() if supply == "starved")
     has_caused_timeouts = bool(mistaken) or snapshot.was_test_delayed
+    # A starved node is always named, but one that is merely short only if something has timed out.
     names = sorted(snapshot.shortages) if has_caused_timeouts else starved
     if not names:
         return findings

@@ -73,6 +73,8 @@ def _blame_outages(findings: list[Finding], snapshot: ClusterSnapshot) -> list[F
         if check == "service_down" and snapshot.time < seen_at + WINDOW_MAX
     }
 
+    # Remove the error rates that all outages together explain. Then let each cause name those
+    # victims that it explains by itself.
     down = causes.keys() | recovered
     victims = _victims((), error_rates.keys() - down, snapshot, down=down)
     folded = [error_rates[victim] for victim in victims]

@@ -308,6 +308,7 @@ class Inventory:
         kernel = self._kernel
         reason = f"{kernel.name} had applied changes that the voters no longer have"
         report = ReplacedHistory(kernel.state_machines.forked_at, self._clock.wall(), reason)
+        # Keep trying, unless the history is replaced once more, which makes this report obsolete.
         with kernel.state_machines.until_history_replaced():
             while True:
                 retry_at = self._clock.now() + REPORT_TIMEOUT

@@ -29,7 +29,7 @@ _Calls = dict[str, CallStatistics]
 
 
 def with_hangs_as_failures(snapshot: ClusterSnapshot) -> ClusterSnapshot:
-    """Count what an endpoint sheds as failed if it completes nothing.
+    """Count what an endpoint sheds as failed if nearly all of its other calls fail.
 
     A hung endpoint sheds nearly everything, but more instances wouldn't help it.
     """
@@ -126,10 +126,11 @@ class _CallGraph:
     def _is_held_up(self, service: str, callee: str, sent: _Calls) -> bool:
         """Return whether a service is slow because of the calls that it has `sent` to `callee`."""
         received = self._received.get(service, {})
+        # Look at the endpoints that shed or, if none does, at all of them.
         delayed = self.shedding.get(service, received)
         callee_sheds = callee in self.shedding and service_total(sent).shed > 0
         if callee_sheds and service not in self._sent(callee):
-            return True
+            return True  # The callee sheds these calls, and doesn't call back.
         # Services that share a process seem to call each other, but the outer call takes longer.
         if service_total(sent).durations.mean > service_total(delayed).durations.mean:
             return False
@@ -176,6 +177,7 @@ class _CallGraph:
         for callee, calls in self._sent(service).items():
             if callee in causes:
                 total = service_total(calls)
+                # The errors of its calls to itself are its own, so they can't explain themselves.
                 passed_on += total.shed if callee == service else total.shed + total.errors
         return passed_on >= EXPLAINED_MIN * service_total(others).errors
 

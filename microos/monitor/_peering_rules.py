@@ -13,15 +13,15 @@ def check_peerings(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report each peering that has a problem. It is critical if calls have nowhere else to go."""
     unserved = snapshot.unserved_imports
     for peering in snapshot.peerings:
-        remedies = dict(_problems(peering, snapshot))
-        if remedies:
+        remedy_by_problem = dict(_problems(peering, snapshot))
+        if remedy_by_problem:
             yield Finding(
                 "peering",
                 "critical" if unserved.keys() & peering.services else "warning",
                 kind="peering",
                 subject=peering.name,
-                problem=f"peering {peering.name} {'; it '.join(remedies)}",
-                advice="; ".join(remedies.values()),
+                problem=f"peering {peering.name} {'; it '.join(remedy_by_problem)}",
+                advice="; ".join(remedy_by_problem.values()),
             )
 
 

@@ -35,7 +35,7 @@ def check_splits(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """
     left_out: dict[str, set[str]] = {}
     for instance, standing in snapshot.standings:
-        if standing.rank & NO_SHARE and not standing.group:
+        if standing.rank & NO_SHARE and not standing.group:  # No rule of the split names it.
             left_out.setdefault(instance.service, set()).add(instance.version or "(none)")
 
     for service, versions in sorted(left_out.items()):
@@ -69,14 +69,14 @@ def check_last_resort(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             unfit[service] = workers | unfit[service]
 
     for service, ranks in sorted(unfit.items()):
-        stranded = {
+        work_on_unfit = {
             work: nodes
             for work, nodes in _work_of(service, snapshot)
             if nodes and ranks.keys() >= set(nodes)
         }
-        if not stranded:
+        if not work_on_unfit:
             continue
-        names = sorted({node for nodes in stranded.values() for node in nodes})
+        names = sorted({node for nodes in work_on_unfit.values() for node in nodes})
         causes = [text for bit, text in _CAUSES.items() if any(ranks[n] & bit for n in names)]
         yield Finding(
             "no_better_instance",
@@ -86,7 +86,7 @@ def check_last_resort(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             problem=(
                 f"service {service} still gets work on {format_names(names)} despite "
                 f"{' or '.join(causes)}, because no better instance can take over "
-                f"{format_names(stranded)}"
+                f"{format_names(work_on_unfit)}"
             ),
             advice=(
                 "start a healthy instance that has a share of the traffic and declares this work, "

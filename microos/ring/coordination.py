@@ -242,7 +242,7 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
         coordinator = self._coordinator
         assert coordinator is not None
         may_respond = self.context.is_up(coordinator) or self.context.is_returning(coordinator)
-        if self._sent and not may_respond:
+        if self._sent and not may_respond:  # A write that may have arrived can't go elsewhere.
             self._fail(now)
         else:
             self._wake_by(now + RETRY_DELAY)

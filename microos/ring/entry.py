@@ -230,7 +230,7 @@ def shift_expiry(entry: bytes, shift: int, now: int) -> bytes:
     if not expiry:
         return entry
     expiry = min(expiry + shift, EXPIRY_MAX)
-    if expiry <= max(now, 0):
+    if expiry <= max(now, 0):  # An expiry of 0 would mean never.
         return to_tombstone(entry)
     return entry[:16] + expiry.to_bytes(6, "big") + entry[22:]
 

@@ -66,12 +66,13 @@ def begin_attempt(
     node_id = candidate.node_id
     instance = service.instances[node_id]
     permit = None if endpoint.circuits is None else endpoint.circuits.begin(node_id, now)
+    # `place` is empty in our own region, and otherwise names another region or cluster.
     if candidate.place:
         candidate.distance = service.distance(candidate.place)
     number = service.balancer.sent(candidate, endpoint.averages, now)
     backlog = endpoint.averages.backlogs[node_id]
     if endpoint.outliers.probations:
-        endpoint.outliers.sent(node_id, now)
+        endpoint.outliers.sent(node_id, now)  # This may be an ejected instance's trial call.
     return RoutedAttempt(
         node_id,
         instance,
@@ -265,13 +266,17 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         self.record_evidence(error, now)
 
     def record_evidence(self, error: MicroosError | None, now: float) -> None:
-        """Count an outcome for or against the instance, its version, and its region or cluster."""
+        """Count an outcome for or against the instance, its version, and its region or cluster.
+
+        These go to outlier detection, canary analysis and `broken`, which holds the failure streak
+        of each region or cluster (its `place`). Each needs an alternative to compare with.
+        """
         endpoint = self._endpoint
         place = self._candidate.place
         is_compared = endpoint.outliers.probations or endpoint.service.splits
         broken = endpoint.broken if self._selector is None else endpoint.broken_for(self._selector)
         if error is None and not is_compared and place not in broken.streaks:
-            return  # The common case, in which nothing is being compared.
+            return  # A success only matters during a probation, a split or a failure streak.
         evidence = _evidence_of(error, endpoint.name)
         if evidence is None:
             return
@@ -299,7 +304,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             is_diverted = self._candidate.place != HOME and not is_placed_by_key
             outliers.succeeded(node_id, affinity, self.since, now, is_diverted=is_diverted)
         elif evidence in ("unavailable", "lost"):
-            outliers.unavailable(node_id)
+            outliers.unavailable(node_id)  # This doesn't eject it, which is left to its circuit.
         else:
             was_ejected = outliers.is_ejected(node_id)
             outliers.failed(node_id, affinity, self.since, now, is_mismatch=evidence == "mismatch")
@@ -331,8 +336,8 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             return
         rule = split.rule(self.instance)
         instances = endpoint.service.instances
-        own = endpoint.service.by_cluster(endpoint.candidates).get("", ())
-        if all(split.rule(instances[each.node_id]) == rule for each in own):
+        in_own_cluster = endpoint.service.by_cluster(endpoint.candidates).get("", ())
+        if all(split.rule(instances[each.node_id]) == rule for each in in_own_cluster):
             return  # No other version serves this endpoint, so there is nothing to compare.
 
         tally = split.tally(endpoint.function, rule)
@@ -341,7 +346,7 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         elif evidence == "overloaded":
             tally.shed += 1
         elif evidence != "works":
-            tally.add_failure(None, is_mismatch=evidence == "mismatch")
+            tally.add_failure(None, is_mismatch=evidence == "mismatch")  # No key is to blame.
         else:
             tally.successes += 1
 
@@ -400,6 +405,7 @@ def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
         return "works"  # For example, the handler has rejected the request.
     if not _is_unavailable(error):
         return "fails"
+    # Canary analysis counts lost calls as one failure, because a killed worker loses many at once.
     return "lost" if error.reason == "connection_lost" else "unavailable"
 
 

@@ -610,6 +610,7 @@ def _selector_for_stream(
         )
     if selector is None:
         return OWN_CLUSTER
+    # The fallback, which applies if no selected instance is usable, must stay in our cluster too.
     fallback = None if selector.fallback is None else OWN_CLUSTER
     return msgspec.structs.replace(selector, cluster="", fallback=fallback)
 

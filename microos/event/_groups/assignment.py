@@ -21,7 +21,7 @@ def assign_partitions(
 ) -> list[ConsumerId]:
     """Return a consumer for each partition, given where it is now. There must be a consumer."""
     assigned: dict[int, ConsumerId] = {}
-    vacancies: list[ConsumerId] = []
+    vacancies: list[ConsumerId] = []  # Each consumer, once for every partition that it still needs.
     for rule, quota in _quotas(consumers, len(current)).items():
         pool = [consumer for consumer, standing in consumers.items() if standing.group == rule]
         staying = _choose_staying(current, pool, quota)
@@ -44,6 +44,7 @@ def _quotas(consumers: Mapping[ConsumerId, Standing], partitions: int) -> dict[s
     weight_left = sum(weights.values())
     quotas = {}
     for rule, weight in sorted(weights.items()):
+        # Divide what is left, so that the rounded quotas add up to all of the partitions.
         quota = round(partitions * weight / weight_left)
         if quota:
             quotas[rule] = quota

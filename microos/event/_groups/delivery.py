@@ -739,13 +739,13 @@ class ConsumerCore:
         """Let an event wait for a deployment that can decode it, and dead-letter it if none comes.
 
         Args:
-            is_counted: Whether the attempt counts toward the limit nevertheless.
-            is_split: Whether a traffic split gives a share to other instances than our kind.
+            is_counted: Whether to use up an attempt. An operator's retry stands until one is used.
+            is_split: Whether a traffic split also gives a share to other instances than ours.
         """
         partition, event = self._mark_failed(stored, reason)
         # A wait normally starts now. But once one has timed out, later ones are backdated to its
-        # start, or to their event's publication if that is later. Otherwise, a hundred bad events
-        # would block their key for a hundred full waits.
+        # start (`_futile_since`), or to their event's publication if that is later. Otherwise, a
+        # hundred bad events would block their key for a hundred full waits.
         published_at = decode_record(stored.record).time / 1e6
         since = event.undecodable_since or max(published_at, self._futile_since)
         event.undecodable_since = int(min(since, unix_time))
@@ -780,6 +780,7 @@ class ConsumerCore:
         held = [each for event in waiting for each in self._held_by(event)]
         if len(held) > self._held_events_max:
             return True
+        # A partition may exceed its even share of the bytes while the total is within the limit.
         if self._pending_bytes <= self._held_bytes_max:
             return False
         size = sum(len(each.stored.record) for each in held)

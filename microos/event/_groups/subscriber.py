@@ -288,6 +288,7 @@ class GroupConsumer:
     def _review_streak(self) -> None:
         """Schedule or begin a failing consumer's next chance, and warn when it loses its work."""
         streak = self._streak
+        # `trial_at` is its next chance, and is only finite while it is passed over for failing.
         was_ejected = streak.trial_at < inf
         streak.update(self._clock.now(), is_passed_over=streak.is_failing and self.is_passed_over)
         if streak.trial_at < inf and not was_ejected and not self._must_leave:
@@ -439,6 +440,7 @@ class GroupConsumer:
         """Create the group without joining it, or raise the error that would reject a join."""
         group = self._context.state_machine.groups.get(self.declared.group)
         wanted = self._service, self.declared.patterns
+        # Skip the write if an earlier registration has created the very same group.
         if group is None or not group.is_forwarded or (group.service, group.patterns) != wanted:
             join = self._join_command(await self._store.end())
             command = msgspec.structs.replace(join, only_reserves=True)

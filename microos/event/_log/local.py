@@ -322,7 +322,8 @@ class EventLog:
     def raise_unless_evicted(self, closed: ClosedChunk) -> None:
         """Raise `UnavailableError` for a chunk that `load` didn't find, unless that is by design.
 
-        Without any data directory, `limits.EVENTS_IN_MEMORY` is part of the retention policy.
+        Without any data directory, `limits.EVENTS_IN_MEMORY` is part of the retention policy: only
+        the newest chunks are `assigned` to be stored, and the others are meant to be gone.
         """
         members = listed_members(self._kernel.members.all())
         may_be_on_disk = (
@@ -381,7 +382,7 @@ class EventLog:
             await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL_LOW)
             return
         with self._clock.timeout_at(next_second(self._clock.now() + DISK_POLL_INTERVAL_IDLE)):
-            if not self._has_old_files:
+            if not self._has_old_files:  # Expired files must be deleted even if the log is idle.
                 await self._changed.wait()
             await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL)
 

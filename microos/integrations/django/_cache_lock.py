@@ -154,7 +154,7 @@ class CacheLock:
         def keep_if_ours(payload: bytes) -> bytes | None:
             return payload if payload == ownership.payload else None
 
-        with never_refused():
+        with never_refused():  # Load shedding must not cost the owner its lock.
             kept = self._bucket.replace(self._name, keep_if_ours, ttl)
         if kept is None:
             raise LeaseLostError(

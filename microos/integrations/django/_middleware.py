@@ -80,7 +80,7 @@ class AsgiSheddingMiddleware:
 def _route_to_shed(request: HttpRequest) -> str | None:
     """Return the route whose load a request counts toward, or None if it is never shed."""
     path = request.path_info
-    if path in PATHS or request.method not in METHODS:
+    if path in PATHS or request.method not in METHODS:  # A health check, or an unknown method.
         return None
     # `i18n_patterns` only match in the active language, and `LocaleMiddleware` hasn't run yet.
     language = translation.get_language_from_path(path)

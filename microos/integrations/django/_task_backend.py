@@ -360,7 +360,7 @@ def _load_or_decline(call: QueuedCall) -> Any:
         return call.load()
     except InvalidTask as error:
         # Another version of the code may have this task. If the path exists here but isn't a task,
-        # decline only if the queue asks for that (`Assignment.is_strict`).
+        # decline only if the queue says that other code may understand it (`Assignment.is_strict`).
         if _already_imported(call.path) is None or is_attempt_strict():
             raise mark_as_request_error(RejectedError(str(error), reason="unknown_task")) from None
         raise

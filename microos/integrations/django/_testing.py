@@ -155,7 +155,11 @@ def _waiting_namesake(name: str, enqueuer: CurrentTask | None) -> CurrentTask | 
 async def _wait_for_attempt(
     tasks: Tasks, served: Collection[str], handle: TaskHandle[Any], enqueuer: CurrentTask | None
 ) -> None:
-    """Inside a `TestCase`, wait for a task's attempt and for any compensations that it triggers."""
+    """Inside a `TestCase`, wait for a task's attempt and for any compensations that it triggers.
+
+    Only the functions in `served` are waited for. `_transactions` records which test an unfinished
+    task belongs to, so that it is rejected if it runs after that test has ended.
+    """
     transactions = _test_transactions()
     if not transactions or (await handle.status()).name not in served:
         return
@@ -185,7 +189,7 @@ async def _wait_for_attempt(
         _transactions.pop(handle.id, None)
 
     for each in reversed((await handle.details()).compensations):
-        if state not in FINISHED:  # It may be released after the test, or vanish at any moment.
+        if state not in FINISHED:  # The compensation may run after the test, or never.
             _transactions[each.id] = atomic_blocks[-1]
         elif each.state in (*WAITING, "running"):
             await _wait_with_successors(tasks, served, tasks.get(each.id), enqueuer)

@@ -306,6 +306,7 @@ class CacheLookup:
                 await ended.wait()
 
     async def _write_value(self, data: bytes, claim: Version, ended: trio.Event) -> None:
+        """Replace our claim with the value. A conflict means that the claim is already gone."""
         cache = self._cache
         try:
             # The condition is what keeps a load that predates an invalidation out of the cache.
@@ -320,7 +321,7 @@ class CacheLookup:
         finally:
             self._is_storing = False
             ended.set()
-        if self._is_closed:  # The caller has stopped waiting in the meantime.
+        if self._is_closed:  # While we were storing, `close` left the claim's release to us.
             self.close()
 
     def close(self) -> None:
@@ -342,7 +343,7 @@ class CacheLookup:
         longest = self._cache.kernel.settings.kv.timeout
         duration = min(SPARE_TIME_RATIO * self._claim_latency, longest)
         await self._clock.sleep_until(self._clock.now() + duration)
-        if spares.get((self._key, claim)) is self:
+        if spares.get((self._key, claim)) is self:  # A caller that takes the claim removes it.
             del spares[self._key, claim]
             await self._release(claim)
 
@@ -416,13 +417,14 @@ class CacheLookup:
         return True
 
     async def _write_claim(self, write: _ClaimWrite, replaced: Version, loader: bytes) -> None:
+        """Try to claim the key, and then wake this node's callers, which all wait for `write`."""
         token = CLAIM + self._cache.kernel.runtime.entropy(NONCE_LENGTH) + loader
         sent_at = self._clock.now()
         try:
             self._claim = await self._put_claim(token, replaced)
             self._claim_latency = self._clock.now() - sent_at
         except ConflictError:
-            pass
+            pass  # Someone else has changed the key first.
         except MicroosError as error:
             write.has_failed = True
             if isinstance(error, UncertainError):
@@ -431,7 +433,7 @@ class CacheLookup:
         finally:
             del self._cache.claim_writes[self._key]
             write.ended.set()
-        if self._is_closed:  # The caller has stopped waiting in the meantime.
+        if self._is_closed:  # The caller has left in the meantime, so give up the new claim.
             self.close()
 
     async def _put_claim(self, token: bytes, replaced: Version) -> Version:

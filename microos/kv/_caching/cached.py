@@ -468,11 +468,11 @@ def _bind_by_name(
         key_signature = signature_of(key)
     except ValueError:  # Many built-in functions have no signature.
         raise TypeError(f"{name}: key must name its parameters, as in `lambda id: id`") from None
-    offered, offers_any = _named_parameters(signature)
-    wanted, wants_all = _named_parameters(key_signature)
+    offered, function_has_kwargs = _named_parameters(signature)
+    wanted, key_has_kwargs = _named_parameters(key_signature)
     for parameter in wanted.values():
         is_positional = parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL)
-        is_offered = offers_any or parameter.name in offered
+        is_offered = function_has_kwargs or parameter.name in offered
         if is_positional or not is_offered:
             raise TypeError(
                 f"{name}: key gets its arguments by name, so nothing matches its parameter "
@@ -481,7 +481,7 @@ def _bind_by_name(
 
     def call_key(bound: inspect.BoundArguments) -> object:
         arguments = bound.kwargs | {each: bound.arguments[each] for each in offered}
-        if wants_all:
+        if key_has_kwargs:
             return key(**arguments)
         return key(**{each: value for each, value in arguments.items() if each in wanted})
 

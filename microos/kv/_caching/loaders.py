@@ -38,7 +38,7 @@ class LoaderWatch:
         with trio.CancelScope() as scope:
             if self._has_ended(loader):
                 scope.cancel()
-            self._waits[scope] = loader
+            self._waits[scope] = loader  # For `_on_members_changed` to cancel.
             try:
                 yield scope
             finally:

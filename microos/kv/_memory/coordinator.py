@@ -152,7 +152,12 @@ class StoreCoordinator:
     async def _write_in_turn(
         self, begin: BeginOperation, deadline: float, finish_by: float, size: int
     ) -> object:
-        """Run the application's write once the window has room, unless that is too late."""
+        """Run the application's write once the window has room, unless that is too late.
+
+        `_window` derives a limit on the bytes in flight from the writes' latency, and
+        `_write_bytes` enforces it. We queue until `deadline`. Under load, a write that probably
+        can't end by `finish_by`, when its caller gives up, is rejected without being sent.
+        """
         size += REQUEST_BYTES
         now = self.scheduler.now
         room = self._write_bytes

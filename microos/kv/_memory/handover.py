@@ -208,7 +208,7 @@ def _is_final_pair(kernel: Kernel, core: StoreCore) -> bool:
     While most voters are stopping, the ring shrinks no further, so the handover is complete.
     """
     ring = core.ring
-    if len(ring.holdings) != 2 or core.anti_entropy.foreign:
+    if len(ring.holdings) != 2 or core.anti_entropy.foreign:  # Slots that we store but don't own.
         return False
     if not kernel.members.adverts.is_majority_stopping(kernel.log.configuration.voters):
         return False
@@ -216,7 +216,7 @@ def _is_final_pair(kernel: Kernel, core: StoreCore) -> bool:
     if len(recipients) != 1:
         return False
     (last,) = recipients
-    is_settled = all(len(replica_sets) == 1 for replica_sets in ring.replica_sets)
+    is_settled = all(len(replica_sets) == 1 for replica_sets in ring.replica_sets)  # None moves.
     is_owner = ReplicaOwner(last.node_id, last.boot) in ring.holdings
     return is_settled and is_owner and last.state == "alive"
 

@@ -179,7 +179,7 @@ class KeyMirror:
             await trio.lowlevel.checkpoint()
 
     async def seal(self, replica: Replica) -> bool:
-        """Make a frozen replica's table durable, and return whether there is a table at all."""
+        """Make a stopping node's table durable, and return whether there is a table at all."""
         self.follow(replica)
         self.publish()
         if not await self._is_table_intact():  # This is the last chance to repair it from memory.
@@ -192,7 +192,7 @@ class KeyMirror:
         self._detach()
         self._is_closed = True
         try:
-            table.write({HEADER: self._header()})
+            table.write({HEADER: self._header()})  # As the replica is frozen, it has `is_sealed`.
             await self._kernel.runtime.work(table.sync)
             await self._kernel.runtime.disk.sync()
         except OSError as error:
@@ -233,11 +233,11 @@ class KeyMirror:
             return
 
         if store.unpublished is None:
-            store.unpublished = {}
+            store.unpublished = {}  # This makes the store record its changes for `publish`.
         self._batches = contents_of(store)
         while self._draft is not None and store.size <= SMALL_STORE:
             self._copy_batch()
-        self._has_work.set()
+        self._has_work.set()  # `_run` copies the remaining batches.
 
     def _copy_batch(self) -> None:
         """Add a batch to the draft or, if there is none left, make the draft the table."""
@@ -255,6 +255,7 @@ class KeyMirror:
         self._remove(self._table)
         self._table = self._draft
         self._draft = None
+        # Workers mark the keys that they read in the table, so that eviction can spare those.
         self._store.was_read_elsewhere = self._table.take_mark
         if self._failure:
             self._failure = ""

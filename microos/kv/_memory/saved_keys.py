@@ -237,9 +237,11 @@ class SavedKeys:
         raise UnusableMirrorError("the keys don't fit into memory", MEMORY_ADVICE)
 
     async def _open_mirror(self, owner: ReplicaOwner) -> tuple[MirrorHeader, Mapping[bytes, bytes]]:
+        """Load the former owner's table, or raise if it may lack any of that owner's writes."""
         names = tables_of(owner, self._tables)
         if not names:
             raise UnusableMirrorError("the file is from another run than the last one")
+        # Any further table is a newer one that was to replace the first.
         contents, is_latest = await self._kernel.runtime.work(partial(self._tables.load, names[0]))
 
         if HEADER not in contents:
