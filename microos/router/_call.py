@@ -252,7 +252,7 @@ class CallDispatcher:
         )
         call._selector = OWN_CLUSTER
         call._is_peering = True
-        # The other cluster may have sent a repeatable call elsewhere too, like a hedge.
+        # The other cluster may have sent a repeatable call elsewhere too, so it may have run.
         call._was_hedged = bool(contract.idempotent)
         # It has also chosen the deadline, and mustn't be able to open our circuits with that.
         call._fair_timeout = endpoint.fair_timeout(is_imposed=True)

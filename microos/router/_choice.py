@@ -224,12 +224,13 @@ class SelectedInstance:
         elif not isinstance(error, Exception):
             self._error = BaseException()  # A cancellation, without the frames of its traceback.
         elif self._error is not None:
-            pass  # Whoever has called `fail` knows better.
+            pass  # Keep the outcome that the application has set with `fail`.
         elif not is_network_error(error):
             self._error = MicroosError(name)
             self._is_excused = True
         elif is_timeout(error):
             self._error = UncertainError(name, reason="deadline")
+            # Don't blame the instance for a timeout that was too short for any instance.
             if self._clock.now() - self._since < self._endpoint.fair_timeout(is_imposed=False):
                 self._is_excused = True
         else:

@@ -292,10 +292,11 @@ class RoutedEndpoint:
             node: None for node, options in self._options.items() if not options.idempotent
         }
         """The nodes that must not get a call which may have run already."""
+        # Only our own cluster's instances set a call's defaults, unless it has none.
         usual = (self._options.get(node) for node in self._usual_nodes(self.candidates))
         self._usual_options = [each for each in usual if each is not None]
         timeouts = tuple(dict.fromkeys(each.timeout for each in self._usual_options))
-        self._timeouts = timeouts or (None,)
+        self._timeouts = timeouts or (None,)  # None stands for the caller's own default.
 
     def _usual_nodes(self, candidates: Sequence[Candidate]) -> list[NodeId]:
         """Leave out imported instances, whose options mustn't change the calls that stay here."""
@@ -308,6 +309,7 @@ class RoutedEndpoint:
             fallback: The timeout of an instance that declares none.
         """
         timeouts = self._timeouts
+        # If the cached timeouts agree, only a selector that names a cluster can find another.
         if len(timeouts) == 1 and (selector is None or not selector.cluster):
             return timeouts[0] or fallback
         if selector is not None:
@@ -324,7 +326,10 @@ class RoutedEndpoint:
         return bool(self._usual_options) if claim is None else claim
 
     def is_idempotent_on(self, instance: Instance, claim: bool | None) -> bool:
-        """Like `is_idempotent`, but for one instance. Warn once if it contradicts the stub."""
+        """Return whether a call may be repeated on an instance. Warn once if it overrules the stub.
+
+        `claim` is the stub's `idempotent` option, where None leaves the decision to the instance.
+        """
         options = self._options.get(instance.node)
         if options is None:
             return bool(claim)  # The instance declines the request if this is wrong.
@@ -491,7 +496,11 @@ class RoutedEndpoint:
         avoided: Collection[str],
         broken: Collection[str],
     ) -> Sequence[Candidate]:
-        """Narrow the candidates down to the nearest region or cluster that can take the call."""
+        """Narrow the candidates down to the nearest region or cluster that can take the call.
+
+        That is the place of the best instance, judged first by its `_obstacle`, given the `avoided`
+        nodes and `broken` places, then by whether it is in our own region, and then by distance.
+        """
         service = self.service
         for best in usable:  # This is the common case, which needs no distances.
             if best.place == HOME and not self._obstacle(now, key, avoided, broken, best):
@@ -550,6 +559,7 @@ class RoutedEndpoint:
             return False
         overdue_before = now - candidate.distance - self.fair_timeout(is_imposed=True)
         sent = [since for since, _ in candidate.calls.values()]
+        # Every response updates `reported_at`. With no call in flight, the suspicion stands.
         return not sent or any(candidate.reported_at <= since < overdue_before for since in sent)
 
     def choose_with_room(
@@ -586,6 +596,7 @@ class RoutedEndpoint:
     ) -> Sequence[Candidate]:
         """Filter out the instances that have just shed a call, unless no healthy one is left."""
         full = self.full_nodes(now)
+        # A call with an affinity key stays with its instance for longer (`KEY_PATIENCE`).
         avoided = {node for node in full if full[node].is_avoided(now, is_keyed=is_keyed)}
         others = [each for each in candidates if each.node_id not in avoided]
         return others if any(self._may_take_overflow(each, now) for each in others) else candidates
@@ -605,7 +616,7 @@ class RoutedEndpoint:
             return False
         if self._is_canary(selector):
             return False  # Its calls are the evidence that gets it rolled back.
-        # A few failures are no reason to give a canary more than its share.
+        # In a split, falling back gives a canary more than its share, so probation isn't enough.
         return not selector.split or all(map(self.outliers.is_known_to_fail, selected))
 
     def _without_outliers(
@@ -693,6 +704,7 @@ class RoutedEndpoint:
         """Return other clusters' instances, if the split leaves none of ours to take the call."""
         if not selector.may_go_anywhere:
             return ()
+        # A split's binding selector matches all of our instances that have a share of the traffic.
         own = self.selected(selector if selector.is_binding else selector.fallback)
         usable = own if self.circuits is None else self.circuits.usable(own, now)
         if any(each.node_id not in tried and not obstacle(each) for each in usable):
@@ -707,7 +719,11 @@ class RoutedEndpoint:
         tried: Mapping[str, bool],
         declined: Mapping[str, None],
     ) -> InstanceSelector:
-        """Return a selector, or its fallback if none of its instances can take the call."""
+        """Return a selector, or its fallback if none of its instances can take the call.
+
+        A binding selector keeps calls from the instances that a split gives no share, so it holds
+        even while its own instances fail. Any other gives way once the healthy ones were tried.
+        """
         while selector.fallback is not None:
             if selector.is_binding:
                 can_stay = self._has_live_instance(selector, tried, declined)

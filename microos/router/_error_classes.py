@@ -259,7 +259,7 @@ def _show(declared: Codec[Any], value: object, field: bytes) -> Any:
     secrets = codec.secrets_in(value)
     if not all(isinstance(secret, str) for secret in secrets):
         return MASK  # It would have another form in JSON, where we couldn't find it.
-    # Mark the encoding, without its prefix byte, only to learn from the marker what to mask.
+    # `mask` needs the secrets' digests, which a marker lists. `[1:]` skips the prefix byte.
     digests, _ = split_marker(add_marker(field[1:], secrets))
     return mask(msgspec.json.decode(codec.render(value, "")), digests)
 

@@ -28,7 +28,10 @@ class InstanceAddress:
         self.url = self._base._replace(path=path, query=requested.query).geturl()
 
     def translate_location(self, location: str) -> str:
-        """Return a `Location` that has the service's name exactly if it stays in the service."""
+        """Rewrite a redirect to this instance so that it names the service instead.
+
+        The header stays as it is if the client would resolve it to the right URL anyway.
+        """
         try:
             target = self._translate(urlsplit(urljoin(self.url, location))).geturl()
             is_unchanged = urljoin(self._requested.geturl(), location) == target
@@ -48,7 +51,11 @@ class InstanceAddress:
         return target
 
     def translate_cookie(self, header: str) -> str:
-        """Return a `Set-Cookie` header whose scope is the service instead of the instance."""
+        """Return a `Set-Cookie` header whose scope is the service instead of the instance.
+
+        `Path` loses the instance's base path. A `Domain` that covers the instance is dropped,
+        because it wouldn't match the service's name, and the client would reject the cookie.
+        """
         cookie, *attributes = header.split(";")
         parts = [cookie]
         for attribute in attributes:

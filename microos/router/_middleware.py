@@ -195,7 +195,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
         """
         if self.deadline - sent_at >= self._fair_timeout:
             return False
-        if not isinstance(error, MicroosError):
+        if not isinstance(error, MicroosError):  # A cancellation, for one, carries no reason.
             return now >= self.deadline
         # The handler's own calls inherit the deadline, and are the first to miss it.
         return any(each.reason == "deadline" for each in _causes(error))

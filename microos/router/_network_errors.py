@@ -30,8 +30,8 @@ def is_network_error(error: BaseException) -> bool:
     names = {kind.__name__ for each in chain for kind in type(each).__mro__}
     errnos = {each.errno for each in chain if isinstance(each, OSError)}
     # A host may have several addresses. If one has refused the connection, we were able to try.
-    is_exhausted = not errnos.isdisjoint(LOCAL_ERRNOS) and errno.ECONNREFUSED not in errnos
-    if is_exhausted or names & LOCAL_ERRORS:
+    lacks_local_resources = not errnos.isdisjoint(LOCAL_ERRNOS) and errno.ECONNREFUSED not in errnos
+    if lacks_local_resources or names & LOCAL_ERRORS:
         return False
     is_unreachable = not errnos.isdisjoint(NETWORK_ERRNOS)
     return is_unreachable or bool(names & NETWORK_ERRORS) or any(map(is_timeout, chain))

@@ -60,7 +60,7 @@ class InstanceQueue:
             self._avoided_until = max(self._avoided_until, now + AVOIDANCE.initial)
             return
         self._shed_at = now
-        if now >= self._avoided_until:
+        if now >= self._avoided_until:  # A burst of shed calls backs off only once.
             self._avoided_until = now + AVOIDANCE.delay(self._avoidances)
             self._avoidances += 1
 
@@ -73,7 +73,11 @@ class InstanceQueue:
         return now < max(self._avoided_until, self._shed_at + MEMORY)
 
     def explains_wait(self, sent_at: float, now: float) -> bool:
-        """Return whether a request without a response is in a queue that is still moving."""
+        """Return whether a request without a response is in a queue that is still moving.
+
+        Any of three signs will do: the instance both sheds and completes calls, it has completed a
+        slow call that was ahead of this one, or a recent call took over half as long as this one.
+        """
         has_shed = self._shed_at >= sent_at - MEMORY
         has_completed = self._completed_at >= sent_at - MEMORY
         if has_shed and has_completed:

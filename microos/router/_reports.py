@@ -90,7 +90,11 @@ class FailureReports:
         self.add_while(service, candidate.node_id, lambda: candidate.suspicions > 0)
 
     def add_while(self, subject: str, node_id: str, is_failing: Callable[[], bool]) -> None:
-        """Report a service or endpoint as failing on a node, unless enough peers already have."""
+        """Report a service or endpoint as failing on a node, unless enough peers already have.
+
+        `_announce` gossips the report until `is_failing()` is false or it expires. The random delay
+        lets most callers see the first reports, and drop their own.
+        """
         hash = _hash(subject, node_id)
         if self._is_left_to_others(hash):
             return

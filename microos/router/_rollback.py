@@ -98,7 +98,11 @@ class CanaryAnalysis:
                 del self._comparisons[function]
 
     def _compare_shedding(self, intervals: dict[str, Comparison]) -> None:
-        """Reach a verdict if this version keeps shedding calls while the others shed none."""
+        """Reach a verdict if this version keeps shedding calls while the others shed none.
+
+        `intervals` has the latest poll's outcomes by function, which add up in `_shedding`. A
+        verdict takes `SHEDDING_INTERVALS` polls with shed calls, and a significant difference.
+        """
         overall = intervals[ALL_ENDPOINTS]
         if overall.peers.shed:
             self._shedding_intervals = 0

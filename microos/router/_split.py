@@ -168,6 +168,7 @@ def oldest_version(versions: Collection[str]) -> str | None:
         if match is None:
             return None  # It may be a commit's hash or a color.
         by_number[tuple(map(int, match[1].split(".")))] = version
+    # It takes at least two versions, and no two with the same number.
     is_ordered = len(by_number) == len(versions) > 1
     return by_number[min(by_number)] if is_ordered else None
 

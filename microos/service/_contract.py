@@ -71,7 +71,7 @@ class _ContractBuilder:
         described: Schema = msgspec.json.decode(endpoint.schema)
         del described["title"]
         definitions = described.pop("$defs")
-        if endpoint.is_task:
+        if endpoint.is_task:  # `rendered` describes the result as a JSON caller would get it.
             described.pop("rendered", None)
         for key in SCHEMA_KEYS:
             if key in described:

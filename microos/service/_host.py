@@ -258,7 +258,11 @@ class ServiceHost:
         return run
 
     async def _require_serving(self, endpoint: Endpoint) -> None:
-        """Hold an early call while the node joins, or reject it so that it goes elsewhere."""
+        """Hold an early call while the node joins, or reject it so that it goes elsewhere.
+
+        A subscriber's message waits until the node serves or stops. A call waits only briefly for
+        the cluster's state (`state_due`), and never for lifespan hooks.
+        """
         readiness = self._kernel.readiness
         if endpoint.is_subscriber:
             # The node has accepted the message, so nobody would send it again.

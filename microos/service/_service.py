@@ -613,6 +613,7 @@ class Service:
         return declare
 
     def _with_task_defaults(self, own: TaskOptions) -> TaskOptions:
+        """Add the service's defaults to a task's options. Raise if they rule out its retries."""
         options = self._task_defaults | own
         resolved, _ = resolve_options(options)
         asks_for_retries = own.get("attempts", 1) > 1 or own.get("retry_on")

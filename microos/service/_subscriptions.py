@@ -125,6 +125,7 @@ class HttpSubscriptions:
         return Actor(Identity(name, granted & held, held=held), kind="http")
 
     def _on_change(self, keys: Sequence[RegistrationKey]) -> None:
+        """Track the registrations that have subscriptions, and trigger `_reconcile` for them."""
         for key in keys:
             registration = self._registry.registrations.get(key)
             if registration is not None and registration.subscriptions:

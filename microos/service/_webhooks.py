@@ -156,6 +156,7 @@ class WebhookForwarder:
         """
         readers: dict[str, Recipient] = {}
         verdicts = set()
+        # An owner's recipients have the same rights, so one `example` is checked for them all.
         for example, usable in self._by_owner.values():
             with suppress(UnauthorizedError), on_behalf_of(self._sender.authorize(*example)):
                 is_readable = may_read(self._kernel.access, record.topic)

@@ -56,6 +56,7 @@ class ElectionCandidate:
         while self.rank:  # No rank is better than 0.
             self.note_rivals()
             better = self._eligibility.better_nodes(self._service)
+            # Stop once a better node has queued, or if none has recently taken part (`_rivals`).
             if self.is_outranked() or self._rivals.keys().isdisjoint(better):
                 return
             await self._clock.sleep_until(next_second(self._clock.now()))
@@ -80,7 +81,7 @@ class ElectionCandidate:
         self._on_review()
 
     def note_rivals(self) -> None:
-        """Remember who else takes part in the election."""
+        """Note the leader and the best waiter, whose return `wait_for_rivals` may then await."""
         now = self._clock.now()
         self._rivals = {name: at for name, at in self._rivals.items() if now < at + RIVAL_MEMORY}
         if leader := self._locks.owner(LEADERS, self._election):

@@ -183,7 +183,7 @@ class LeaderTasks:
                 queueing.cancel()  # The leader must see our new rank.
             elif lease is not None and candidate.is_outranked():
                 term.has_yielded = True
-                lease._must_stop = True
+                lease._must_stop = True  # A thread can't be cancelled, but sees this.
                 running.cancel()
 
         try:

@@ -30,7 +30,11 @@ class Assigner:
         self._asked_ahead[session, name] += 1
 
     def assign_all(self) -> None:
-        """Assign tasks until none can start. Functions take turns, one task at a time."""
+        """Assign tasks until none can start. Functions take turns, one task at a time.
+
+        Free workers come first, then busy ones. A function whose next task can't start is noted as
+        `stalled`, so that later commands skip it. `work` bounds the time that one command takes.
+        """
         turns = self._workers.state.turns
         self._workers.review_stalled(self._tasks.changed_queues, self._entry.uptime)
         # Assignments get a budget of their own, or a stream of large commands could starve them.
@@ -101,7 +105,8 @@ class Assigner:
     def _would_starve_others(self, session: int) -> bool:
         """Return whether another function needs one of this worker's child processes to be free.
 
-        None would become free as long as we kept assigning tasks ahead.
+        None would become free as long as we kept assigning tasks ahead. A function needs one if it
+        has queued tasks that its limits allow to start, and isn't being assigned ahead here itself.
         """
         functions = self._workers.state.workers[session].registration.functions
         self._entry.work += len(functions)
@@ -120,6 +125,7 @@ class Assigner:
         if head is None or name not in self._workers.offers:
             return False
         key = key_of(head)
+        # Charge the command's budget for reading the task and for looking at each of its workers.
         self._entry.work += (
             ASSIGNMENT_WORK + self._tasks.work_to_read(key) + len(self._workers.offers[name])
         )

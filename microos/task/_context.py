@@ -53,10 +53,10 @@ def in_task_thread(
     """Wrap a `def` task to run in a child process's main thread, or else in a worker thread."""
 
     async def run(*arguments: Any) -> Any:
-        call = task_caller.get()
-        if call is None:
+        in_main_thread = task_caller.get()  # Only a child process sets this.
+        if in_main_thread is None:
             return await in_worker_thread(*arguments)
-        return await call(partial(function, *arguments))
+        return await in_main_thread(partial(function, *arguments))
 
     return run
 
@@ -103,7 +103,7 @@ def _factory_call(frame: FrameType) -> AppOrigin | None:
     name = frame.f_code.co_name
     function = frame.f_globals.get(name)
     if not inspect.isfunction(function) or function.__code__ is not frame.f_code:
-        return None
+        return None  # A child couldn't import it by name, as with a method or a nested function.
     with suppress(Exception):  # Objects can raise anything while they are pickled.
         return AppOrigin(function.__module__, name, pickle.dumps(_arguments_of(frame, function)))
     return None

@@ -45,7 +45,7 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
         return "importing the application starts a native thread"
 
     if django := sys.modules.get("microos.integrations.django._connections"):
-        django.disconnect()
+        django.disconnect()  # Django reconnects on demand, so its sockets needn't be an obstacle.
     for descriptor, name in platform.stateful_descriptors().items():
         if descriptor not in own_descriptors:
             return f"importing the application leaves {name} open, which children would share"

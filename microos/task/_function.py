@@ -131,6 +131,7 @@ def resolve_options(
 
 
 def _retried_classes(retry_on: Any) -> tuple[type[BaseException], ...]:
+    """Validate `retry_on`, and return the exceptions to retry, which always cover `RetryLater`."""
     if retry_on is None:
         return (BaseException,)
     classes = retry_on if isinstance(retry_on, tuple | list) else [retry_on]
@@ -282,7 +283,10 @@ class TaskEndpoint(Endpoint):
         return values
 
     def _report_unknown_fields(self, body: bytes, values: tuple[Any, ...]) -> None:
-        """Note a warning if a task that was declined before now runs with some fields ignored."""
+        """Note a warning if the arguments have fields that this worker's types lack.
+
+        Workers first decline such a task, in case other code knows them. It then runs without them.
+        """
         running = running_attempt.get()
         if running is None or not running.was_declined:
             return  # The check encodes the arguments again, which most tasks needn't pay for.

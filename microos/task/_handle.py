@@ -378,6 +378,7 @@ class TaskHandle(Handle, Generic[R]):
 
 
 def _forbidden_error(action: str, id: str) -> ConflictError:
+    """Return the error for an action that `forbids` in `_sagas.py` has ruled out."""
     if action == "retry":
         problem = "its compensations undo its steps; enqueue a new task, with another ID"
     elif action == "delete":

@@ -290,7 +290,10 @@ class TaskInspector:
         )
 
     def _workers_by_function(self) -> dict[str, tuple[str, ...]]:
-        """Return node names by function. Of a service's functions with the same nodes, list one."""
+        """Return the nodes that each function's tasks may go to, for the health rules.
+
+        One function stands for all those of its service that have the same nodes.
+        """
         table = self._state_machine.workers
         examples: dict[tuple[str, tuple[str, ...]], str] = {}
         for name, sessions in sorted(table.offers.items()):
@@ -313,11 +316,11 @@ class TaskInspector:
         found: dict[str, tuple[str, ...]] = {}
         for name, offers in table.offers.items():
             turn = table.state.turns[name]
-            is_recent = self._state_machine.uptime < turn.last_resort_until
+            is_recent = self._state_machine.uptime < turn.last_resort_until  # See `Placement`.
             unfit = [
                 table.state.workers[session]
                 for session, each in offers.items()
-                if each.standing.rank
+                if each.standing.rank  # A fit worker has rank 0.
             ]
             if is_recent and unfit and len(found) < NAMES_MAX:
                 found[name] = tuple(sorted(each.registration.node_name for each in unfit))

@@ -35,6 +35,7 @@ def fork_under_keeper(lifeline: int, application: str = "") -> None:
     os.setpgid(0, 0)
     platform.adopt_orphans()
     platform.set_process_title("keeper", application)
+    # Nothing is sent on this pair. If the keeper dies, its end closes, which kills the child.
     keeper_end, child_end = socket.socketpair()
     child_pid = os.fork()
     if child_pid == 0:
@@ -51,7 +52,7 @@ def fork_under_keeper(lifeline: int, application: str = "") -> None:
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:
-        os._exit(0)
+        os._exit(0)  # The keeper must never return into the child's code.
 
 
 def _keep(child_pid: int, lifeline: int) -> None:

@@ -80,6 +80,7 @@ class ChildLauncher:
             self._kernel.tasks.spawn(partial(self._run_server, self._loading))
         if self._loading is not None:
             await self._loading.wait()
+        # Loading may have shown that the application isn't safe to fork (`stop_forking`).
         if not self._should_fork:
             keeper = await _start_python(SPAWNED_CHILD, descriptors, self._application.name)
             self._kernel.tasks.spawn(partial(_collect, keeper))
@@ -100,7 +101,8 @@ class ChildLauncher:
     async def _run_server(self, loaded: trio.Event) -> None:
         """Keep a fork server until it exits or the node stops.
 
-        `loaded` is also set if the server fails to load, because `launch` is waiting for it.
+        `loaded` is also set if the server fails to load, because `launch` is waiting for it. That
+        then finds a server, a `_failure`, or that `_load` has turned `_should_fork` off.
         """
         process = None
         try:
@@ -119,7 +121,7 @@ class ChildLauncher:
                     try:
                         await process.wait()
                     finally:
-                        if self._server is server:
+                        if self._server is server:  # `launch` may have started the next one.
                             self._server = None
         except OSError as error:
             self._failure = ChildFailed(str(error), "")

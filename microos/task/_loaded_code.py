@@ -126,6 +126,7 @@ def _add_new_modules(*, with_libraries: bool) -> None:
         if isinstance(path, str) and (with_libraries or not _is_library(name, path)):
             digest = _digest(path)
             file = ModuleFile(os.path.abspath(path), digest) if digest else None
+            # `_is_known` uses the spec to notice a module that was imported anew.
             _loaded[name] = attributes.get("__spec__"), file
 
 

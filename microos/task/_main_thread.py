@@ -67,6 +67,7 @@ class MainThread:
         return _unwrap(*outcomes.pop())
 
     def _run_task(self, function: Callable[[], Any]) -> Any:
+        """Call a task's function. Exit if we return in a fork, or if an interrupt has ended it."""
         process = forks.process
         value, error = _capture(partial(self._call_interruptibly, function))
         if forks.process != process:  # The task has forked, and only its parent has a node.
@@ -81,6 +82,7 @@ class MainThread:
             del error  # Its traceback leads back to this frame.
 
     def _call_interruptibly(self, function: Callable[[], Any]) -> Any:
+        """Undo what earlier tasks did to the process, and let `_interrupt` raise in `function`."""
         signal.signal(INTERRUPT_SIGNAL, self._interrupt)  # An earlier task may have replaced it.
         with suppress(OSError):  # The directory may have been deleted.
             os.chdir(self._working_directory)

@@ -75,7 +75,7 @@ class AttemptOutcomes:
         attempt = self._workers.attempt(report.fence)
         if attempt is not None:
             if attempt.key == key and attempt.function.name == report.name:
-                if report.asks_ahead:
+                if report.asks_ahead:  # The task was quick, so the worker wants more in reserve.
                     self._assigner.ask_ahead(self._workers.sessions[report.fence], report.name)
                 self._end_attempt(report.fence, report.outcome)
             return
@@ -84,7 +84,7 @@ class AttemptOutcomes:
         task = self._tasks.get(key)
         if task is None or task.name != report.name or task.fence != report.fence:
             return
-        if task.is_saga:
+        if task.is_saga:  # It has steps or compensations.
             return  # The function may have returned only because it couldn't store a step.
         has_been_assigned = task.fence != 0
         if has_been_assigned and task.state in WAITING and report.outcome.kind == "succeeded":
@@ -141,7 +141,12 @@ class AttemptOutcomes:
         *,
         is_worker_lost: bool,
     ) -> None:
-        """Note what an outcome says about the worker, and about where the task should go next."""
+        """Note what an outcome says about the worker, and about where the task should go next.
+
+        An error that the function raises on purpose shows that the worker is sound, like a success.
+        A failure makes the task prefer other workers, and a decline makes it look for other code.
+        `AttemptOutcome` explains the kinds.
+        """
         placement = Placement(self._workers, task.name, self._entry.uptime)
         routing = task.routing
         could_not_start = outcome.kind == "unstarted" and bool(outcome.error)
@@ -158,7 +163,7 @@ class AttemptOutcomes:
         elif outcome.is_decline:
             self._entry.work += len(self._workers.declarations[task.name])
             placement.note_decline(session)
-            self._workers.refund_rate(task.name, task.fence)
+            self._workers.refund_rate(task.name, task.fence)  # The function was never called.
             declines = self._workers.add_decline(
                 task, session, self._entry.uptime, is_declared=outcome.kind == "unfit"
             )
@@ -262,6 +267,7 @@ class AttemptOutcomes:
         self._tasks.put(key, task)
 
     def update_attempt(self, update: UpdateAttempt) -> None:
+        """Store a worker's progress report, unless its attempt is no longer the running one."""
         key = task_key(update.name, update.id)
         task = self._tasks.get(key)
         if task is None or task.state != "running":

@@ -100,6 +100,7 @@ class Placement:
             return None
 
         chosen = min(free, key=lambda session: self._preference(session, task, session in failing))
+        # Count the task against its group's share, and as the trial of a worker that is failing.
         self._turn.assignments += 1
         self._charge(chosen, candidates)
         if task.routing.declines.fingerprints and candidates[chosen].standing.rank:
@@ -132,6 +133,7 @@ class Placement:
         worker = self._workers.state.workers[session]
         routing = task.routing
         record = worker.track_records.get(self._name)
+        # After a failure or a decline, a worker may be passed over for a few assignments.
         skips_turn = record is not None and self._turn.assignments < record.skips_until
         is_worse = record is not None and record.is_worse
         # A task that has failed everywhere returns to where it failed longest ago.
@@ -142,7 +144,7 @@ class Placement:
             recency,
             -self._credit(session),  # The version that is furthest behind its share.
             is_remote,
-            skips_turn and record is not None and record.has_declined,
+            skips_turn and record is not None and record.has_declined,  # It may decline again.
             len(worker.attempts) + len(self._rests(session)),  # The least busy.
             worker.last_fence,  # The one that has waited longest.
             session,
@@ -241,7 +243,7 @@ class Placement:
         return [] if record is None else record.rests[bisect_right(record.rests, self._now) :]
 
     def _trial_time(self, session: int, task: TaskRecord, sound: Offers) -> float:
-        """Return when a failing worker may be tried with a task."""
+        """Return when a failing worker may get a task as a trial. `sound` has those not failing."""
         next_trial = self._record_of(session).next_trial
         failed_on = task.routing.failed_on
         if session in failed_on and any(other not in failed_on for other in sound):
@@ -255,6 +257,7 @@ class Placement:
         for session, record in self._records(self._offers):
             yield from self._rests(session)[:1]  # The next slot that a failure occupies is freed.
             if record.failed_last and record.failure_rate > FAILURE_MARGIN:
+                # The worker may count as failing, so yield both times that `_trial_time` can be.
                 yield record.next_trial
                 yield self._turn.succeeded_at + TRIAL_BACKOFF.maximum
 
@@ -271,7 +274,7 @@ class Placement:
         """Count a failure against a worker, so that the others get the next tasks (rule 3)."""
         record = self._record_of(session)
         record.failure_rate += OUTCOME_WEIGHT * (1 - record.failure_rate)
-        if not record.failed_last:
+        if not record.failed_last:  # A new streak of failures restarts the trials' backoff.
             record.failed_last = True
             record.trials = 0
             record.failing_since = self._now
@@ -279,13 +282,14 @@ class Placement:
         record.skips_until = self._turn.assignments + TURNS_SKIPPED
 
         record.is_worse = self._is_worse(session)
-        record.rests = self._rests(session)
+        record.rests = self._rests(session)  # Drop those that are over.
         slots = self._workers.declarations[self._name][session].concurrency
         if record.is_worse and len(record.rests) < min(slots, limits.TASK_CONCURRENCY_MAX):
             # Keep a slot occupied, or a worker that fails quickly would get the most tasks.
             insort(record.rests, self._now + min(REST_FACTOR * self._turn.duration, REST_MAX))
 
     def note_success(self, session: int, attempt: AssignedAttempt) -> None:
+        """Update the function's mean duration, and end the worker's streak of failures (rule 3)."""
         if attempt.assigned_at is not None:
             duration = self._now - attempt.assigned_at
             average = self._turn.duration or duration

@@ -20,7 +20,7 @@ def encode_progress(value: Any) -> bytes:
     if value is None:
         return b""
     packed = UNTYPED.encode(value, "the progress data")
-    # Add a marker only to learn from it what to mask.
+    # `mask` needs the secrets' digests, which a marker lists. The marked value isn't used.
     digests, _ = split_marker(add_marker(packed, UNTYPED.secrets_in(value)))
     plain = to_jsonable(mask(UNTYPED.decode(packed), digests))
     data = msgspec.json.encode(plain)

@@ -122,7 +122,8 @@ class AttemptRejections:
         with self._mutex:
             steps = self._steps_behind(error)
             if is_rejection(error):
-                # The task may have collected them, as with `gather`, and then raised just one.
+                # Add all that were rejected since the last step started. The task may have
+                # collected their errors, as with `gather`, and then raised just one.
                 steps |= self._latest
         return tuple(sorted(steps))
 

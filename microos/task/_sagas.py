@@ -53,6 +53,7 @@ class Sagas:
         return task if task.fence == request.fence else None
 
     def record_step(self, request: RecordStep) -> Verdict:
+        """Store a step's result in its task's record, if the running attempt has sent it."""
         task = self._fenced_task(request)
         if task is None:
             return "stale"
@@ -73,6 +74,7 @@ class Sagas:
         return "done"
 
     def add_compensation(self, request: AddCompensation) -> Verdict:
+        """Store a compensation as a blocked task, and list it in the task that it would undo."""
         # A refused request uses up a number too. Changing that would change how old entries replay.
         serial = self._entry.next_serial()
         task = self._fenced_task(request)
@@ -154,7 +156,7 @@ def _take_due_compensations(task: TaskRecord) -> tuple[str, ...]:
     keys = []
     if task.compensations_triggered:
         keys.append(task.compensations[-1].key)  # The latest one starts the chain.
-    if task.next_compensation:
+    if task.next_compensation:  # The task is itself a compensation, so its chain goes on.
         keys.append(task.next_compensation)
         task.next_compensation = ""  # A retry of this one mustn't release the next again.
     return tuple(keys)

@@ -99,6 +99,7 @@ class AttemptSteps:
             raise RuntimeError("outside of a step, `idempotency_key` needs the step's name")
         _check_name(step)
         task = self._assignment
+        # `origin` says when the task was enqueued, so a later one with the same ID gets other keys.
         return blake2b(encode((task.name, task.id, task.origin, step)), digest_size=16).hexdigest()
 
     def step(self, name: str, call: FunctionCall) -> Any:
@@ -118,7 +119,7 @@ class AttemptSteps:
         """Keep a task whose function has returned from succeeding without one of its steps."""
         # An `except Exception` around the steps may have hidden a lost lease or a full quota.
         subject = f"the result of {self._assignment.name}"
-        if self._coroutines:
+        if self._coroutines:  # The task has called `step`.
             self._require_current(subject)
             self._require_room(subject)
         for name, coroutine in self._coroutines.copy().items():
@@ -366,7 +367,7 @@ class AttemptSteps:
             # This also serves a loop that a `def` task runs, which nothing else depends on.
             self._front_ends.threads.run(coroutine)
         elif isinstance(self._front_ends.application, SameLoopAdapter):
-            await coroutine
+            await coroutine  # The node runs in this very loop.
         else:
             await cast(FrontEnd, self._front_ends.application).run(coroutine)
 
@@ -452,6 +453,7 @@ def _check_name(name: str) -> None:
 def _claim_name(
     name: str, claimed: set[str], stored: Collection[str], limit: int, subject: str
 ) -> None:
+    """Add a name to this attempt's `claimed`. Those that earlier ones `stored` share the limit."""
     if name in claimed:
         raise ValueError(
             f"{subject} has a duplicate name; in a loop, add the item's ID, as in f'{name}-{{id}}'"
@@ -496,7 +498,7 @@ def _return_type(function: Any) -> Any:
     except ValueError:  # Many built-in functions have no signature.
         return Any
     if annotation is inspect.Signature.empty or isinstance(function, type):
-        return Any
+        return Any  # A class's signature is that of `__init__`, which returns None.
 
     # The arguments aren't stored, so their annotations needn't be resolvable.
     module = getattr(inspect.unwrap(function), "__globals__", {})

@@ -253,7 +253,7 @@ class Tasks(Handle):
         batches = []
         for batch in in_batches(requests, lambda request: (encode(request),)):
             batches.append(batch)
-            await checkpoint()
+            await checkpoint()  # Encoding many requests mustn't block the event loop.
         all_ids = [request.id for batch in batches for request in batch]
 
         verdicts: list[Verdict] = []
@@ -266,6 +266,7 @@ class Tasks(Handle):
                         raise enqueue_error(request, verdict, result)
         except MicroosError as error:
             stored = {index for index, verdict in enumerate(verdicts) if verdict in ACCEPTED}
+            # Any error but `UncertainError` tells the caller that no task was stored.
             if not stored and not isinstance(error, UncertainError):
                 raise
             raise UncertainError(
@@ -276,7 +277,7 @@ class Tasks(Handle):
                 ids=all_ids,
             ) from error
 
-        if self._store.after_enqueue is not None:
+        if self._store.after_enqueue is not None:  # Django's tests wait for the tasks here.
             for id in all_ids:
                 await in_node(self._store.after_enqueue(self.get(id, task)))
         return all_ids
@@ -360,7 +361,7 @@ class Tasks(Handle):
         handle = await self._kernel.log.large_writes.run(
             encode_call, len, enqueue, timeout, TIMEOUT, keys=(id,) if id else (), kind="enqueues"
         )
-        if self._store.after_enqueue is not None:
+        if self._store.after_enqueue is not None:  # Django's tests wait for the task here.
             await in_node(self._store.after_enqueue(handle))
 
         # Give the handle the caller's kind of API, such as asyncio or blocking.

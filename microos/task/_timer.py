@@ -68,7 +68,7 @@ async def sleep_until_due(store: TaskStore, delay: Callable[[], float]) -> None:
     """Sleep for `delay()` seconds or `SLEEP_MAX`, or until a change brings that time forward."""
     clock = store.kernel.runtime.clock
     seconds = delay()
-    if seconds < inf:
+    if seconds < inf:  # If nothing is due at all, only a change wakes us.
         seconds = min(max(seconds, SLEEP_MIN), SLEEP_MAX)
     wake_at = clock.now() + seconds
     with clock.timeout_at(wake_at):

@@ -172,7 +172,7 @@ class TaskWorker:
             if isinstance(attempt, LocalAttempt) and attempt.is_blocking:
                 self._leases.abandon(attempt)  # The thread ends with the process.
             elif isinstance(attempt, LocalAttempt):
-                # It may be waiting for a thread too, as in `asyncio.to_thread`.
+                # Wait only briefly for an async task, which may be stuck in `asyncio.to_thread`.
                 abandon = partial(self._leases.abandon, attempt)
                 self._clock.call_at(self._clock.now() + UNWIND_TIMEOUT, abandon)
 

@@ -216,7 +216,8 @@ class WorkerTable:
 
     def forget_undeclared(self, now: float) -> None:
         """Drop the scheduling state of functions that no worker declares. Cost: O(functions)."""
-        # A rate limit must hold even if a function's only worker is replaced.
+        # Keep it while a worker may be restarting, or while past starts count against its rate
+        # limit, which must hold even if the function's only worker is replaced.
         self.state.turns = {
             name: turn
             for name, turn in self.state.turns.items()
@@ -290,7 +291,10 @@ class WorkerTable:
     # Capacity.
 
     def review_stalled(self, changed_queues: set[str], now: float) -> None:
-        """Remove the functions from `stalled` that the current command may have helped."""
+        """Stop skipping the functions whose tasks couldn't start, but now may.
+
+        That is so once the wait is over, the queue has changed, or a worker has ended an attempt.
+        """
         self.state.stalled = {
             name: until
             for name, until in self.state.stalled.items()
@@ -341,6 +345,7 @@ class WorkerTable:
         self, session: int, function: FunctionSpec, priority: int, now: float
     ) -> bool:
         """Return whether a task may wait on a worker whose child processes are all busy."""
+        # During a deployment, the newest worker's cluster-wide limits apply to the old ones too.
         newest = self._newest_declaration(function.name)
         if not (function.may_be_assigned_ahead and newest.may_be_assigned_ahead):
             return False

@@ -82,6 +82,7 @@ def _handler(stub: Endpoint, function: Callable[..., Any]) -> Callable[..., Any]
         bound.apply_defaults()
         return function(**bound.arguments)
 
+    # `Service` goes by a handler's kind, so there is one for each: sync or async, result or stream.
     def returns(*positional: Any, **keywords: Any) -> Any:
         with _only_declared_errors(stub):
             return call(positional, keywords)

@@ -131,7 +131,7 @@ class Clusters:
             return all(_lists(node, service, provider) for node in self[importer].nodes)
 
         for service in services:
-            if _lists(self[provider].nodes[0], service, ""):
+            if _lists(self[provider].nodes[0], service, ""):  # "" is the provider's own cluster.
                 what = f"the discovery of {service!r} in {importer!r}"
                 await self._first.wait_until(partial(is_discovered, service), PEERING_TIMEOUT, what)
 

@@ -160,6 +160,7 @@ class SimulatedWorker(WorkerRegistry):
             await self._sleep(POLL_INTERVAL)
 
     async def _start_agent(self) -> None:
+        """Start the directory's agent unless it is running, and wait until its node has opened."""
         shared = self._shared
         if shared.agent.running:
             return
