@@ -152,9 +152,9 @@ def _read(path: str) -> ServiceContract:
 def _describe_code(source: str, missing: tuple[str, ...]) -> ServiceContract:
     """Import MODULE:ATTRIBUTE and return its contract, less what needs the `missing` clients."""
     from microos._cli.importing import TargetImportError, import_target
-    from microos._cli.missing_clients import placeholders_for, remove_incomplete
     from microos.service import Service
     from microos.service._contract import describe
+    from microos.service._missing_clients import placeholders_for, remove_incomplete
 
     try:
         # What the module prints must not end up in the contract.

@@ -16,7 +16,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
 from microos.errors import RejectedError
-from microos.service import Service
+from microos.service._service import Service
 
 MARKER = "microos_missing_client"
 
