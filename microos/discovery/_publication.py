@@ -58,8 +58,8 @@ class Publication:
         """
         current = self._registrations.get(new.key)
         if current is not None and current.url == new.url and not _opts_in(new):
-            # Only its DNS record has changed. Whoever publishes the address that it moves to could
-            # otherwise take it out of rotation.
+            # An unpublished instance may follow its host name to any IP. Otherwise, another account
+            # could take it out of rotation by publishing that IP first.
             return False
         for address in _addresses_of(new):
             holders = self._holders.get(address, {})

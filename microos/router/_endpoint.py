@@ -610,13 +610,14 @@ class RoutedEndpoint:
         )
 
     def _must_fall_back(self, selector: InstanceSelector, avoided: Collection[str]) -> bool:
-        """Return whether a call should look beyond its selector, whose instances are failing."""
+        """Return whether to use `selector.fallback`, because all selected instances are failing."""
         selected = [each.node_id for each in self.selected(selector)]
         if selector.fallback is None or not all(node_id in avoided for node_id in selected):
             return False
         if self._is_canary(selector):
-            return False  # Its calls are the evidence that gets it rolled back.
-        # In a split, falling back gives a canary more than its share, so probation isn't enough.
+            return False  # A bad canary is only rolled back if calls keep failing on it.
+        # In a split, falling back sends the stable version's calls to the canary, beyond its share.
+        # So wait until the selected instances are all ejected, and not just on probation.
         return not selector.split or all(map(self.outliers.is_known_to_fail, selected))
 
     def _without_outliers(

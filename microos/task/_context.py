@@ -67,7 +67,9 @@ def in_task_context(
     """Wrap a `def` task, so that it runs in its framework's context."""
 
     def run(*arguments: Any) -> Any:
-        task_caller.set(None)  # A node that the task opens can't use this thread too.
+        # In a child process, this task occupies the main thread. If it opens a node, that node
+        # must not inherit `task_caller`, or its tasks would wait for the same thread.
+        task_caller.set(None)
         context = find_context()
         if context is None:
             return function(*arguments)

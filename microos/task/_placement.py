@@ -135,6 +135,7 @@ class Placement:
         record = worker.track_records.get(self._name)
         # After a failure or a decline, a worker may be passed over for a few assignments.
         skips_turn = record is not None and self._turn.assignments < record.skips_until
+        # In rule 3, `is_failing` is "fails clearly more", and `is_worse` is "only some more".
         is_worse = record is not None and record.is_worse
         # A task that has failed everywhere returns to where it failed longest ago.
         recency = routing.failed_on.index(session) if session in routing.failed_on else -1
@@ -145,7 +146,7 @@ class Placement:
             -self._credit(session),  # The version that is furthest behind its share.
             is_remote,
             skips_turn and record is not None and record.has_declined,  # It may decline again.
-            len(worker.attempts) + len(self._rests(session)),  # The least busy.
+            len(worker.attempts) + len(self._rests(session)),  # The fewest occupied slots (rule 3).
             worker.last_fence,  # The one that has waited longest.
             session,
         )

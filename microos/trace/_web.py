@@ -162,9 +162,10 @@ class TracedRequest(msgspec.Struct, eq=False):
 
 
 def django_route(path: str) -> str | None:
-    """Resolve the path, for a request that a Django middleware has responded to before its view.
+    """Return the Django URL pattern that matches a path, or None.
 
-    This also serves our own middleware around a Django handler, which can't see the match.
+    Django's own `request.resolver_match` is unset if a middleware responds before the view, and
+    out of reach for a middleware that wraps the whole application.
     """
     if "django.urls" in sys.modules:
         with suppress(Exception):  # No pattern matches, or Django is imported but not configured.

@@ -218,7 +218,8 @@ def _registration(plan: NodePlan, server: AppServer | None) -> WorkerRegistratio
         server=server_id(server_pid),
         is_supervised=server_pid != os.getpid(),
         is_web=plan.web_server is not None,
-        # A script's agent must end with it, or whoever reads their shared output would wait on.
+        # A script counts as its own server. Its agent inherits its output, so if the agent outlived
+        # it, a pipeline such as `script | cat` would hang.
         ends_with_server=is_script or _is_main_process(server_pid),
         setup=_setup_of(settings),
         inheritance="" if is_script else _inheritance(),

@@ -151,6 +151,8 @@ class CacheLock:
         return ownership
 
     def _set_ttl(self, ownership: _Ownership, ttl: float) -> None:
+        """Make the lock expire in `ttl` seconds, if we still own it. Zero releases it."""
+
         def keep_if_ours(payload: bytes) -> bytes | None:
             return payload if payload == ownership.payload else None
 
