@@ -251,6 +251,11 @@ class LoadShedder:
         self.running += 1
         return Admission(self, now, budget, waited, self.running, self._generation)
 
+    @property
+    def is_usually_quick(self) -> bool:
+        """Whether the usual latency is known, and well within the budget."""
+        return 0 < self._usual < SLOW_SHARE * self._budget
+
     def rejection(self) -> OverloadedError:
         """Return the error for a request that has been shed."""
         return OverloadedError(

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
 import msgspec
@@ -19,6 +20,7 @@ import trio
 
 from microos._base.shedding import RETRY_AFTER, Admission, LoadShedder
 from microos._base.telemetry.durations import SERVER_ERROR
+from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.current_node import hosting_node, nodes
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._node.internals import features_of
@@ -33,15 +35,29 @@ ROUTES_MAX = 4096
 TRIVIAL_LATENCY = 0.0005
 """Rejecting a request that takes fewer seconds than this costs almost as much as serving it."""
 
+HUNG_REQUESTS = 10
+"""A route can only count as hung while at least this many requests wait for it."""
+
+HUNG_AFTER = 45.0
+"""The seconds without a response after which a route hangs. Most long polls end sooner."""
+
+HUNG_LOG_INTERVAL = 20.0
+"""The seconds between two warnings about one route."""
+
 REJECTION = error_response(
     OverloadedError("the server is overloaded; retry later", reason="shed", retry_after=RETRY_AFTER)
 )
 
 
-class _RouteLoad(msgspec.Struct, gc=False):
+class _RouteLoad(msgspec.Struct):
     shedder: LoadShedder
     is_trivial: bool = False
     """Whether the last request took less than `TRIVIAL_LATENCY`."""
+    longest: float = 0.0
+    """The most seconds that a request has ever taken without failing."""
+    watched: AdmittedRequest | None = None
+    """A request since whose arrival none has ended."""
+    warned_at: float = -inf
 
 
 class AdmittedRequest(msgspec.Struct):
@@ -92,7 +108,12 @@ class AdmittedRequest(msgspec.Struct):
         self._has_ended = True
         self._resume()
         now = self._now()
-        self.route.is_trivial = now - self._admission.arrival < TRIVIAL_LATENCY
+        latency = now - self._admission.arrival
+        route = self.route
+        route.is_trivial = latency < TRIVIAL_LATENCY
+        route.watched = None
+        if latency > route.longest and status < SERVER_ERROR:
+            route.longest = latency
         # A dependency that is overloaded refuses quickly, which mustn't pass for work done.
         self._admission.end(now, is_finished=status < SERVER_ERROR)
 
@@ -152,8 +173,34 @@ class RouteShedders:
         budget = self._kernel.settings.rpc.timeout
         admission = route.shedder.admit(now, budget, is_starved=self._kernel.starvation.is_chronic)
         if admission is not None:
-            return AdmittedRequest(route, admission, recorder.now)
+            request = AdmittedRequest(route, admission, recorder.now)
+            if admission.backlog >= HUNG_REQUESTS:
+                self._warn_if_hung(request, now)
+            return request
         scope[SHED_SCOPE_KEY] = True
         if recorder.requests is not None:
             recorder.requests.add_shed(name)
         return None
+
+    def _warn_if_hung(self, request: AdmittedRequest, now: float) -> None:
+        """Report a route that has stopped responding, since the metrics only see requests that end.
+
+        We don't shed it, because a route's first long polls look just the same.
+        """
+        route = request.route
+        if route.watched is None or route.watched._paused_at is not None:
+            route.watched = request
+            return
+        silence = now - route.watched._admission.arrival
+        if silence < HUNG_AFTER + route.longest or not route.shedder.is_usually_quick:
+            return
+        if now >= route.warned_at + HUNG_LOG_INTERVAL:
+            route.warned_at = now
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "http.route_hung",
+                route=route.shedder.name,
+                waiting=route.shedder.running,
+                seconds=round(silence),
+            )

@@ -42,6 +42,7 @@ REPORTED_EVENTS = {
     "task.runner_died": 300.0,
     "task.runner_failed": 300.0,
     "node.process_hung": 30.0,  # It is logged again every 20 s.
+    "http.route_hung": 60.0,  # It is logged again every 20 s, while requests arrive.
     "worker.failed_to_start": 60.0,  # Restarts are at most 30 s apart.
 }
 """Log events that indicate problems which don't show up in a node's statistics, and the seconds for

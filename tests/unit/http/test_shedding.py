@@ -30,7 +30,9 @@ from microos._node.internals import features_of
 from microos.http import create_app
 from microos.integrations import starlette
 from microos.integrations.django.apps import MIDDLEWARE, SHEDDING_MIDDLEWARE
+from microos.monitor._symptoms import REPORTED_EVENTS
 from tests.support.django_project import configure_django
+from tests.support.log_events import logged_fields
 from tests.support.processes import TIMEOUT
 from tests.support.scenarios.backpressure import gather
 from tests.support.scenarios.starvation import starve
@@ -268,6 +270,56 @@ def test_long_polls_that_begin_together_are_not_shed_for_good(simulate: Simulate
             nursery.cancel_scope.cancel()
 
         assert not visitors.rejection
+
+    simulate(scenario)
+
+
+async def hung_during(visitors: Visitors, visit: Callable[[], Awaitable[str]]) -> list[str]:
+    """Return the routes that are logged as hung during 70 seconds of such visits."""
+    earlier = len(logged_fields(visitors.cluster, "http.route_hung"))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(visitors.load, 2, 100, visit)
+        await trio.sleep(70)
+        nursery.cancel_scope.cancel()
+    return [each["route"] for each in logged_fields(visitors.cluster, "http.route_hung")[earlier:]]
+
+
+@pytest.mark.sim
+def test_a_route_that_hangs_is_reported_until_it_recovers(simulate: Simulate) -> None:
+    async def scenario(visitors: Visitors) -> None:
+        quick = partial(visitors.visit, "/wait")
+        await visitors.load(5, 5, quick)
+
+        routes = await hung_during(visitors, partial(quick, 1000))
+
+        assert routes in (["POST /wait"], ["POST /wait"] * 2)
+        assert "http.route_hung" in REPORTED_EVENTS
+        assert not await hung_during(visitors, quick)
+
+    simulate(scenario)
+
+
+@pytest.mark.sim
+@pytest.mark.repetitive
+@pytest.mark.parametrize(
+    ("path", "history", "delays"),
+    [
+        ("/poll", [0.01], {"seconds": 30}),
+        ("/poll", [], {"seconds": 120}),
+        ("/poll", [120, *[0.01] * 10], {"seconds": 120}),
+        ("/events", [0.01], {"seconds": 120}),
+        ("/wait", [0.01], {"read": 120}),
+        ("/wait", [0.01], {"upload": 120}),
+    ],
+)
+def test_long_polls_and_slow_transfers_are_not_reported_as_hung(
+    simulate: Simulate, path: str, history: list[float], delays: dict[str, Any]
+) -> None:
+    async def scenario(visitors: Visitors) -> None:
+        for seconds in history:
+            await visitors.load(5, 3, partial(visitors.visit, path, seconds))
+
+        assert not await hung_during(visitors, partial(visitors.visit, path, **delays))
 
     simulate(scenario)
 
