@@ -13,6 +13,7 @@ import io
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from importlib.machinery import ExtensionFileLoader
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, ModuleType
 from typing import Any
@@ -59,14 +60,17 @@ def skip_last_collections() -> None:
     This is an exit handler. Those that the host registered earlier run after it, and may still
     open a file. So the decision waits for the collection that follows the last handler.
     """
-    gc.callbacks.append(_freeze_if_harmless)
+    gc.callbacks.append(_on_collection)
 
 
-def _freeze_if_harmless(phase: str, info: dict[str, int]) -> None:
+def _on_collection(phase: str, info: dict[str, int]) -> None:
+    if phase == "start" and sys.is_finalizing():
+        _freeze_if_harmless()
+
+
+@cache  # Python collects several times at exit, and even counting frozen objects takes 10 ms.
+def _freeze_if_harmless() -> None:
     """Skip the garbage collection at exit, unless some object still needs its finalizer."""
-    # As one of `gc.callbacks`, this is called at the start and the end of every collection.
-    if phase != "start" or not sys.is_finalizing():
-        return
     if gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX:
         # We can't see what the host has frozen. That may include an open file, which is flushed
         # only if the collector frees the newer objects that refer to it.
