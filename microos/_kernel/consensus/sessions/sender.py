@@ -80,6 +80,16 @@ class _SessionQueue:
 
     def move_urgent_ahead(self) -> None:
         """Reorder the waiting commands. The sort is stable, so each kind keeps its own order."""
+        # Large writes are never refused here, so a burst of them would overtake the small ones
+        # until those had timed out. Each therefore takes a few along.
+        small = limits.SMALL_WRITE_MAX
+        if any(len(each.body) > small and not each.is_refusable() for each in self.waiting):
+            room = small
+            for command in filter(_Command.is_refusable, self.waiting):
+                room -= len(command.body)
+                if room < 0:
+                    break
+                command.finish_by = inf
         self.waiting = dict.fromkeys(sorted(self.waiting, key=_Command.is_refusable))
         self.has_new_urgent = False
 
