@@ -34,7 +34,9 @@ def test_failing_and_slow_calls_are_found_and_cleared() -> None:
             await shop.expect(within=62.0)
 
             shop.delays[ONE], began = 0.3, shop.time
-            [found] = await shop.expect("slow_instance")
+            # The caller tries a slow instance only every 11 s. The finding needs three such calls
+            # after the first, which can share its interval with quick ones.
+            [found] = await shop.expect("slow_instance", within=37.0)
             assert found.problem.startswith(f"shop is slow on {cluster[ONE].name}")
             assert abs(found.since - began) <= 10
             shop.delays.clear()
