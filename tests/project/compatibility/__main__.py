@@ -86,7 +86,9 @@ def save_cluster(folder: Path, directory: Path) -> dict[str, Any]:
     with shop.open_node(directory, shop.mailer) as node:
         write_data(node, "log")
 
-    with shop.open_node(directory) as node:  # Without the mailer, this work stays unfinished.
+    # Without the mailer, this work stays unfinished. Without any service, this process would count
+    # as a script, and leave the directory to an agent.
+    with shop.open_node(directory, microos.Service("idle")) as node:
         node.events.topic("order.placed", shop.Order).publish(shop.order("pending"), key="o-1")
         node.tasks.enqueue(shop.send_receipt, shop.order("pending"), id="pending")
         (folder / "backup").write_bytes(node.backup(events=True))
