@@ -1434,7 +1434,7 @@ PLANTED_BUGS = (
         breaks="A new leader publishes the last minute's platform events a second time.",
         module="microos.monitor._platform_events",
         text='self._add(topic, key, value, f"{id:x}")',
-        replacement='self._add(topic, key, value, f"{id:x}.{self._name}")',
+        replacement='self._add(topic, key, value, f"{id:x}.{self._kernel.local.name}")',
         scenario="platform_events",
         violates=("safety platform.once",),
     ),
