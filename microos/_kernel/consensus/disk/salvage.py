@@ -34,6 +34,7 @@ from microos._kernel.storage.records import (
     WalRecord,
     decode_header,
     intact_records,
+    read_segment,
 )
 from microos._kernel.storage.recovery import SUFFIX, segment_name
 from microos._kernel.storage.snapshot import decode_snapshot, read_snapshot, repair_padding
@@ -134,8 +135,7 @@ async def salvage_log(disk: Disk, identity: DirectoryIdentity) -> SalvagedLog:
         if not number:  # Otherwise, `log-end` describes the log that replaced this one.
             end = await read_log_end(disk, identity)
             last_segment = files.get(segment_name(end.sequence), b"")
-            # No record ends with a zero, so stripping the zeros leaves what was written.
-            salvaged.is_cut_short = bool(damage) and len(last_segment.rstrip(b"\0")) < end.offset
+            salvaged.is_cut_short = bool(damage) and _bytes_written(last_segment) < end.offset
 
         # An interrupted recovery has saved its result, and may have renamed the files that it read.
         if FIRST_STATE in names:
@@ -147,6 +147,15 @@ async def salvage_log(disk: Disk, identity: DirectoryIdentity) -> SalvagedLog:
                     salvaged.commit = mark.index
                     salvaged.damage = "an earlier recovery was interrupted"
     return salvaged
+
+
+def _bytes_written(segment: bytes) -> int:
+    """Return where a segment's data ends, and its preallocated zeros begin."""
+    header = decode_header(segment)
+    if header is None:
+        return len(segment.rstrip(b"\0"))
+    # A record that has only lost its padding in a power cut ends with zeros, but is valid.
+    return read_segment(segment, header.salt).used
 
 
 async def _read_files(disk: Disk, prefix: str) -> dict[str, bytes]:

@@ -133,7 +133,10 @@ def test_a_node_that_dies_while_catching_up_releases_the_log(role: str) -> None:
 
         cluster.crash(1, silent=True)
 
-        await cluster.wait_until(lambda: retained(cluster) < 300_000, 40.0)
+        # The leader waits for a silent node, and then compacts the log at its next snapshot.
+        between_snapshots = state_size(cluster) / RATE
+        within = SETTINGS.raft.dead_after + between_snapshots + 2.0
+        await cluster.wait_until(lambda: retained(cluster) < 300_000, within)
 
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 

@@ -457,6 +457,30 @@ def test_recovery_keeps_every_write_before_the_damage() -> None:
 
 
 @pytest.mark.sim
+def test_a_record_that_only_lacks_its_padding_is_not_reported_as_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(WriteAheadLog.open.__kwdefaults__ or {}, "segment_bytes", 64 * KIB)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for number in range(ORDERS):
+            await cluster[0].config.set(f"order{number}", "x" * 400)
+        await cluster.stop(0)
+        files = cluster.machines[0].memory_disk.seen()
+        (snapshot,) = matching(files, "snap-*")
+        (wal,) = matching(files, "wal-*")
+        files[snapshot] = bytes(8) + files[snapshot][8:]
+        files[wal] = files[wal].rstrip(b"\0")[:-1].ljust(len(files[wal]), b"\0")
+        cluster.machines[0].memory_disk.restore(files)
+
+        assert await refuses_to_open(cluster, snapshot)
+        assert not (await recover(cluster)).is_cut_short
+
+    run_cluster(scenario, 1, settings=settings_for(snapshot_after=20))
+
+
+@pytest.mark.sim
 @pytest.mark.parametrize("where", ["header", "first block", "snapshot"])
 def test_recovery_loses_nothing_that_is_stored_twice(
     where: str, monkeypatch: pytest.MonkeyPatch

@@ -42,7 +42,7 @@ def test_idle_watches_cost_nothing_and_follow_their_keys_through_failures() -> N
             await gather([partial(writer.delete, key) for key in KEYS[::4]])
             for key in KEYS:
                 nursery.start_soon(follow, key)
-            await cluster.sleep(1.0)
+            await cluster.sleep(12.0)  # A new client's first reports aren't idle traffic.
             core = client.kv._driver.core
             operations, frames = core.last_operation, cluster.count_frames()
             await cluster.sleep(12.0)
