@@ -13,7 +13,6 @@ import io
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from importlib.machinery import ExtensionFileLoader
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, ModuleType
 from typing import Any
@@ -60,15 +59,18 @@ def skip_last_collections() -> None:
     This is an exit handler. Those that the host registered earlier run after it, and may still
     open a file. So the decision waits for the collection that follows the last handler.
     """
-    gc.callbacks.append(_on_collection)
+    has_decided = False
+
+    def on_collection(phase: str, info: dict[str, int]) -> None:
+        # Python collects several times at exit, and even counting frozen objects takes 10 ms.
+        nonlocal has_decided
+        if phase == "start" and sys.is_finalizing() and not has_decided:
+            has_decided = True
+            _freeze_if_harmless()
+
+    gc.callbacks.append(on_collection)
 
 
-def _on_collection(phase: str, info: dict[str, int]) -> None:
-    if phase == "start" and sys.is_finalizing():
-        _freeze_if_harmless()
-
-
-@cache  # Python collects several times at exit, and even counting frozen objects takes 10 ms.
 def _freeze_if_harmless() -> None:
     """Skip the garbage collection at exit, unless some object still needs its finalizer."""
     if gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX:

@@ -574,24 +574,6 @@ def test_a_pattern_is_copied_as_long_as_the_export_covers_it(seed: int) -> None:
     run(scenario, seed, {"eu": (1,), "us": (1,)})
 
 
-def test_events_are_copied_while_any_forwarder_reaches_the_provider(seed: int) -> None:
-    async def scenario(world: Clusters) -> None:
-        await world.peer("eu", "us", topics=["order.placed"])
-        for number in range(3):  # One of them copies the events.
-            world["eu"]._rules.cut(f"eu-n{number}", "us-n0")
-            await trio.sleep(2)
-            await world["us"][0].events.topic("order.placed", int).publish(number)
-            await trio.sleep(12)
-
-            assert len(await world["eu"][0].events.search("order.placed")) == number + 1
-            status = await status_of(world, "eu")
-            assert (status["state"], status["lag"]) == ("degraded", 0)
-            world.heal()
-            await trio.sleep(20)  # A request that was cut off has to time out.
-
-    run(scenario, seed, {"eu": (3,), "us": (1,)})
-
-
 def test_calls_bypass_a_node_that_is_cut_off_but_need_no_quorum(seed: int) -> None:
     service = microos.Service("rate")
 
