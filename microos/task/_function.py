@@ -71,7 +71,7 @@ class TaskOptions(TypedDict, total=False):
 
     Any other exception fails the task immediately, as does a group that contains one. An attempt
     that exceeds its `timeout` counts as a `TimeoutError`. Whatever you list, `RetryLater` is
-    retried, and a `RejectedError` of your own isn't.
+    retried, and a `RejectedError` of your own isn't. A run as a compensation ignores this option.
     """
     timeout: float
     """Seconds after which an attempt is killed or cancelled, or `math.inf`. Defaults to 600."""

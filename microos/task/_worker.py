@@ -426,7 +426,8 @@ class TaskWorker:
         if delay is None and self._leases.stopping.is_reached:
             # The shutdown itself may be the cause, so the task's own budgets aren't charged.
             return msgspec.structs.replace(outcome, kind="interrupted", data=b"")
-        if not end.may_retry:
+        # A compensation that gives up leaves work half done, so `retry_on` doesn't apply to it.
+        if not end.may_retry and not assignment.is_compensation:
             return msgspec.structs.replace(outcome, kind="unlisted")
         if delay is None:
             backoff = self._functions[assignment.name].endpoint.options.retry_backoff

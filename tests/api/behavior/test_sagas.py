@@ -100,6 +100,31 @@ async def test_a_trace_shows_what_each_step_did_under_its_name(app: App) -> None
     }
 
 
+async def test_a_compensation_is_retried_whatever_retry_on_lists(app: App) -> None:
+    orders = Service("orders", task_defaults={"retry_on": [], "backoff": 0})
+
+    @orders.task
+    async def refund() -> str:
+        if microos.current_task().attempt == 1:
+            raise OSError("the bank is down")
+        return "refunded"
+
+    @orders.task
+    async def place() -> None:
+        await microos.current_task().on_failure("refund", refund)
+        raise OSError("the carrier is down")
+
+    node = await app.open(orders)
+    handle = await node.tasks.enqueue(place)
+    with pytest.raises(RemoteError, match="the carrier is down"):
+        await handle.result(timeout=PATIENCE)
+    (compensation,) = (await handle.details()).compensations
+
+    assert await node.tasks.get(compensation.id, refund).result(timeout=PATIENCE) == "refunded"
+    with pytest.raises(RemoteError, match="the bank is down"):
+        await (await node.tasks.enqueue(refund)).result(timeout=PATIENCE)
+
+
 @pytest.mark.guarantee("background-tasks", "Compensations")
 async def test_compensations_run_in_reverse_and_a_failed_one_can_be_retried(app: App) -> None:
     orders = Service("orders")
