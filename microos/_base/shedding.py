@@ -251,6 +251,11 @@ class LoadShedder:
         self.running += 1
         return Admission(self, now, budget, waited, self.running, self._generation)
 
+    def admit_anyway(self, now: float, budget: float) -> Admission:
+        """Count a request that will run although `admit` has refused it."""
+        self.running += 1
+        return Admission(self, now, budget, 0.0, self.running, self._generation)
+
     @property
     def is_usually_quick(self) -> bool:
         """Whether the usual latency is known, and well within the budget."""

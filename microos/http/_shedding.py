@@ -6,6 +6,8 @@ how long it takes. Otherwise, a few slow visitors could get everyone else reject
 
     admitted ──────── waits for its body ──────── response starts ──────── response ends
               counts     doesn't count    counts               doesn't count
+
+It counts both for its route and for the queue that routes may share (`_shared_queue.py`).
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.web.responses import error_response
 from microos.errors import OverloadedError
+from microos.http._shared_queue import RouteLatency, SharedQueue
 from microos.trace._web import SHED_SCOPE_KEY, Message
 
 ROUTES_MAX = 4096
@@ -51,6 +54,8 @@ REJECTION = error_response(
 
 class _RouteLoad(msgspec.Struct):
     shedder: LoadShedder
+    shared_queue: SharedQueue
+    latency: RouteLatency = msgspec.field(default_factory=RouteLatency)
     is_trivial: bool = False
     """Whether the last request took less than `TRIVIAL_LATENCY`."""
     longest: float = 0.0
@@ -65,6 +70,7 @@ class AdmittedRequest(msgspec.Struct):
 
     route: _RouteLoad
     _admission: Admission
+    _shared_admission: Admission
     _now: Callable[[], float]
     server_receive: Any = None
     server_send: Any = None
@@ -87,6 +93,7 @@ class AdmittedRequest(msgspec.Struct):
             return await self.server_receive()
         self._paused_at = self._now()
         self._admission.pause()
+        self._shared_admission.pause()
         try:
             message = await self.server_receive()
         finally:
@@ -94,6 +101,7 @@ class AdmittedRequest(msgspec.Struct):
         self._expects_body = message.get("more_body", False)
         if message["type"] == "http.disconnect" and waited > TRIVIAL_LATENCY:
             self._admission.discard()  # An abandoned upload isn't a request that we were late for.
+            self._shared_admission.discard()
         return message
 
     def send(self, message: Message) -> Any:
@@ -115,7 +123,9 @@ class AdmittedRequest(msgspec.Struct):
         if latency > route.longest and status < SERVER_ERROR:
             route.longest = latency
         # A dependency that is overloaded refuses quickly, which mustn't pass for work done.
-        self._admission.end(now, is_finished=status < SERVER_ERROR)
+        is_finished = status < SERVER_ERROR
+        self._admission.end(now, is_finished)
+        route.shared_queue.end(route.latency, self._shared_admission, now, is_finished)
 
     def _resume(self) -> float:
         """Count the request again, and return how long it has waited for its client."""
@@ -123,10 +133,12 @@ class AdmittedRequest(msgspec.Struct):
             return 0.0
         waited = self._now() - self._paused_at
         self._paused_at = None
-        self._admission.resume()
-        self._admission.arrival += waited
+        for admission in (self._admission, self._shared_admission):
+            admission.resume()
+            admission.arrival += waited
         if waited > TRIVIAL_LATENCY:
             self._admission.backlog = self.route.shedder.running  # It rejoins the queue at the end.
+            self._shared_admission.backlog = self.route.shared_queue.shedder.running
         return waited
 
 
@@ -142,12 +154,14 @@ class RouteShedders:
         self._node: Any = None
         self._is_enabled = False
         self._routes: dict[tuple[str, str], _RouteLoad] = {}
+        self._shared_queue = SharedQueue()
 
     def is_enabled_for(self, node: Any) -> bool:
         """Return whether to call `admit`, given the node that is open now, if any."""
         if node is not self._node:  # Forget the previous node's measurements and settings.
             self._node = node
             self._routes = {}
+            self._shared_queue = SharedQueue()
             self._is_enabled = False
             if isinstance(handle_of(node), Node):  # A test may have substituted a fake.
                 self._kernel = features_of(handle_of(node)).kernel
@@ -166,17 +180,19 @@ class RouteShedders:
         if route is None:
             if len(self._routes) >= ROUTES_MAX:
                 del self._routes[next(iter(self._routes))]
-            route = self._routes[name, target] = _RouteLoad(LoadShedder(name))
+            route = self._routes[name, target] = _RouteLoad(LoadShedder(name), self._shared_queue)
 
         recorder = self._kernel.telemetry.recorder
         now = recorder.now()
         budget = self._kernel.settings.rpc.timeout
         admission = route.shedder.admit(now, budget, is_starved=self._kernel.starvation.is_chronic)
         if admission is not None:
-            request = AdmittedRequest(route, admission, recorder.now)
-            if admission.backlog >= HUNG_REQUESTS:
-                self._warn_if_hung(request, now)
-            return request
+            if shared_admission := self._shared_queue.admit(route.latency, now, budget):
+                request = AdmittedRequest(route, admission, shared_admission, recorder.now)
+                if admission.backlog >= HUNG_REQUESTS:
+                    self._warn_if_hung(request, now)
+                return request
+            admission.discard()
         scope[SHED_SCOPE_KEY] = True
         if recorder.requests is not None:
             recorder.requests.add_shed(name)

@@ -42,6 +42,7 @@ ORIGIN = "https://shop.example"
 BUDGET = microos.Settings.local().rpc.timeout
 CAPACITY = 5
 """The requests per second that the shop's only database connection can serve."""
+PAGES = 20
 
 
 def shop() -> FastAPI:
@@ -73,6 +74,9 @@ def shop() -> FastAPI:
     async def socket(websocket: WebSocket) -> None:
         await trio.sleep(30)
 
+    for page in range(PAGES):
+        app.post(f"/pages/{page}/orders")(order)
+        app.post(f"/pages/{page}/wait")(wait)
     app.include_router(router)
     app.include_router(router, prefix="/included")
     mounted.include_router(router)
@@ -125,6 +129,10 @@ class Visitors:
             return "shed"
         assert response["status"] == 200
         return "late" if trio.current_time() - started > BUDGET else "ok"
+
+    async def browse(self, action: str, seconds: float = 0.01, upload: float = 0) -> str:
+        """Send a request to one of many routes."""
+        return await self.visit(f"/pages/{self.random.randrange(PAGES)}/{action}", seconds, upload)
 
     async def load(
         self, rate: float, duration: float, *visits: Callable[[], Awaitable[str]]
@@ -180,6 +188,47 @@ def test_only_the_overloaded_route_is_shed(simulate: Simulate, prefix: str, uplo
         assert set(others) == set(afterward) == {"ok"}
         assert visitors.rejection[b"retry-after"] == b"1"
         assert visitors.rejection[b"access-control-allow-origin"] == ORIGIN.encode()
+
+    simulate(scenario)
+
+
+@pytest.mark.sim
+@pytest.mark.repetitive
+def test_many_routes_that_share_a_pool_are_shed_and_no_others(simulate: Simulate) -> None:
+    async def scenario(visitors: Visitors) -> None:
+        order = partial(visitors.browse, "orders")
+        other = partial(visitors.browse, "wait")
+        await visitors.load(CAPACITY / 2, 60, order)
+
+        orders, others = await visitors.load(3 * CAPACITY, 120, order, other)
+        await trio.sleep(3 * BUDGET)
+        [afterward] = await visitors.load(CAPACITY / 2, 10, order)
+
+        assert orders["ok"] > 0.5 * CAPACITY * 120, orders
+        assert set(others) == set(afterward) == {"ok"}
+
+    simulate(scenario)
+
+
+@pytest.mark.sim
+@pytest.mark.repetitive
+@pytest.mark.parametrize("cause", ["dependency", "uploads"])
+def test_many_routes_that_slow_down_without_a_queue_are_not_shed(
+    simulate: Simulate, cause: str
+) -> None:
+    async def scenario(visitors: Visitors) -> None:
+        quick = partial(visitors.browse, "wait")
+        await visitors.load(10, 20, quick)
+        started = trio.current_time()
+
+        async def slow() -> str:
+            if cause == "uploads":
+                return await quick(upload=2 * (trio.current_time() - started))
+            return await quick(0.7 * BUDGET)
+
+        await visitors.load(10, 40, slow)
+
+        assert not visitors.rejection
 
     simulate(scenario)
 
