@@ -208,7 +208,7 @@ def update_table(page: str, claims: dict[str, list[Bar]]) -> str:
             table += f"| {operation} | {peer} | {verdict(bar.ratio)} |\n"
 
     overload = verdict(_calls_in_time("microos") / _calls_in_time("grpc"))
-    table += f"| **Overload:** goodput at three times the capacity | gRPC | {overload} |\n"
+    table += f"| **Overload:** goodput at 3× capacity, 1 s timeout | gRPC | {overload} |\n"
 
     idle_mib = _largest(IDLE_MEMORY, "import_and_idle.txt") * 1e6 / 2**20
     worker_mib = _largest(WORKER_MEMORY, "soak.txt")

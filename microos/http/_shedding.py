@@ -1,6 +1,6 @@
 """Load shedding for web requests, which Starlette, Django and the HTTP API share.
 
-Each method and route template has its own `LoadShedder`, so a slow route never gets another one
+Each method and route template has its own `LoadShedder`, so one slow route doesn't get another
 shed. A request has no deadline, so its budget is `rpc.timeout`. It only counts while it is up to us
 how long it takes. Otherwise, a few slow visitors could get everyone else rejected:
 

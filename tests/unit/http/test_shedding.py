@@ -194,11 +194,14 @@ def test_only_the_overloaded_route_is_shed(simulate: Simulate, prefix: str, uplo
 
 @pytest.mark.sim
 @pytest.mark.repetitive
-def test_many_routes_that_share_a_pool_are_shed_and_no_others(simulate: Simulate) -> None:
+@pytest.mark.parametrize("warm_up", [0, 60])
+def test_many_routes_that_share_a_pool_are_shed_and_no_others(
+    simulate: Simulate, warm_up: float
+) -> None:
     async def scenario(visitors: Visitors) -> None:
         order = partial(visitors.browse, "orders")
         other = partial(visitors.browse, "wait")
-        await visitors.load(CAPACITY / 2, 60, order)
+        await visitors.load(CAPACITY / 2, warm_up, order)
 
         orders, others = await visitors.load(3 * CAPACITY, 120, order, other)
         await trio.sleep(3 * BUDGET)
@@ -206,6 +209,24 @@ def test_many_routes_that_share_a_pool_are_shed_and_no_others(simulate: Simulate
 
         assert orders["ok"] > 0.5 * CAPACITY * 120, orders
         assert set(others) == set(afterward) == {"ok"}
+
+    simulate(scenario)
+
+
+@pytest.mark.sim
+@pytest.mark.repetitive
+def test_many_routes_recover_from_a_spike_while_another_hangs(simulate: Simulate) -> None:
+    async def scenario(visitors: Visitors) -> None:
+        order = partial(visitors.browse, "orders")
+        await visitors.load(CAPACITY / 2, 40, order)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(visitors.load, 2, 200, partial(visitors.visit, "/wait", 1000))
+            await visitors.load(3 * CAPACITY, 20, order)
+            [afterward] = await visitors.load(CAPACITY / 2, 60, order)
+            nursery.cancel_scope.cancel()
+
+        assert afterward["ok"] > 0.7 * afterward.total(), afterward
 
     simulate(scenario)
 
