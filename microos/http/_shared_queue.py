@@ -95,7 +95,7 @@ class SharedQueue:
             self._moved_at = now
 
         has_queue = self._are_many_delayed(now)
-        if not (has_queue and is_delayed and is_slow):
+        if not (has_queue and may_have_queued):
             route.usual += USUAL_WEIGHT * (latency - route.usual)
         if has_queue and not is_delayed:
             request.discard()  # A route that bypasses the queue would make it look short.

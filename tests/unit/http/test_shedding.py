@@ -203,11 +203,14 @@ def test_many_routes_that_share_a_pool_are_shed_and_no_others(
         other = partial(visitors.browse, "wait")
         await visitors.load(CAPACITY / 2, warm_up, order)
 
-        orders, others = await visitors.load(3 * CAPACITY, 120, order, other)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(visitors.load, 3 * CAPACITY, 100, order, other)
+            await trio.sleep(100)  # The queue that builds up before there is evidence must drain.
+            orders, others = await visitors.load(3 * CAPACITY, 40, order, other)
         await trio.sleep(3 * BUDGET)
         [afterward] = await visitors.load(CAPACITY / 2, 10, order)
 
-        assert orders["ok"] > 0.5 * CAPACITY * 120, orders
+        assert orders["ok"] > 0.5 * CAPACITY * 40, orders
         assert set(others) == set(afterward) == {"ok"}
 
     simulate(scenario)
