@@ -95,6 +95,7 @@ class SharedQueue:
             self._moved_at = now
 
         has_queue = self._are_many_delayed(now)
+        # Don't learn from queued requests, or the queue would become the route's usual latency.
         if not (has_queue and may_have_queued):
             route.usual += USUAL_WEIGHT * (latency - route.usual)
         if has_queue and not is_delayed:

@@ -192,7 +192,7 @@ class RouteShedders:
                 if admission.backlog >= HUNG_REQUESTS:
                     self._warn_if_hung(request, now)
                 return request
-            admission.discard()
+            admission.discard()  # The route has already counted it.
         scope[SHED_SCOPE_KEY] = True
         if recorder.requests is not None:
             recorder.requests.add_shed(name)
