@@ -44,7 +44,7 @@ TABLE_ROWS = {
         ("Call a service", "rpc.1.asyncio", False),
         ("Write durably, 64 concurrently", "durable.put.64", False),
         ("Run async tasks, 64 concurrently", "task.noop", False),
-        ("Run `def` tasks, one process per core", "task.def", False),
+        ("Run `def` tasks, enqueued 64 concurrently, one process per core", "task.def", False),
         ("Render that page", "site.three", True),
         ("Read a key", "kv.get.1.asyncio", True),
         ("Write a key", "kv.put.1.asyncio", True),
