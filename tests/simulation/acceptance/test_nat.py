@@ -105,12 +105,13 @@ def test_clients_that_serve_nothing_work_behind_nat(how: Literal["drop", "reject
             await start_client(cluster, number, advertise=taken)
         await cluster.ready(3.0)
 
-        # Nobody may rely on a link that happens to exist.
-        for number in clients:
-            for member in members:
+        # Nobody may rely on a link that happens to exist. Reset both ends of the clients' tunnel
+        # together, or one would only learn of the loss when its next request failed.
+        for member in members:
+            for number in clients:
                 cluster.hub.reject(f"n{number}", f"n{member}")
-                cluster.hub.rejected.clear()
-                await cluster.sleep(1.0)
+            cluster.hub.rejected.clear()
+            await cluster.sleep(1.0)
         size = 512 * 1024
         for number in (*members, *clients):
             assert not (await cluster[number].logs.read()).missing
