@@ -112,6 +112,9 @@ def test_clients_that_serve_nothing_work_behind_nat(how: Literal["drop", "reject
                 cluster.hub.reject(f"n{number}", f"n{member}")
             cluster.hub.rejected.clear()
             await cluster.sleep(1.0)
+        # A reset looks like a crash, so a client that needs over 50 ms to reconnect is suspected.
+        suspected = noted(cluster, "gossip.suspected", "gossip.accused")
+        accused = noted(cluster, "gossip.accused")
         size = 512 * 1024
         for number in (*members, *clients):
             assert not (await cluster[number].logs.read()).missing
@@ -122,21 +125,21 @@ def test_clients_that_serve_nothing_work_behind_nat(how: Literal["drop", "reject
         assert await cluster[5].kv.bucket("carts", int).get("ann") == 1
         await announce_to_all(cluster, 3, "billing", 0.5)
         await cluster.sleep(15.0)
-        assert not noted(cluster, *ACCUSATIONS, "gossip.udp_blocked")
+        assert noted(cluster, *ACCUSATIONS, "gossip.udp_blocked") == suspected
 
         for member in members:  # The NAT forgets all connections.
             cluster.hub.drop_connections("n4", f"n{member}", acknowledged=False)
             cluster.hub.drop_connections(f"n{member}", "n4", acknowledged=False)
         await announce_to_all(cluster, 3, "shipping", 4.0)
         await cluster.sleep(5.0)
-        assert not noted(cluster, *ACCUSATIONS)
+        assert noted(cluster, *ACCUSATIONS) == suspected
 
         crashing, leaving = cluster[4].id, cluster[5].id
         cluster.crash(4, silent=True)
         await wait_for_state(cluster, crashing, MemberState.DEAD, 10.0)
         await cluster.stop(5)
         await wait_for_state(cluster, leaving, MemberState.LEFT, 1.0)
-        assert not noted(cluster, "gossip.accused")
+        assert noted(cluster, "gossip.accused") == accused
 
     settings = Settings.local(secret=A)
     run_cluster(scenario, 6, first=0, settings=settings, services=services)
