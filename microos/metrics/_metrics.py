@@ -208,7 +208,7 @@ class Metrics(Handle):
         Args:
             name: The metric name, with or without the `_total` suffix.
             timeout: Seconds to wait for responses. Nodes that time out are listed in `missing`.
-                Defaults to 1.
+                Defaults to 1. While nodes are down, the whole query can take twice as long.
             labels: Only include the series that have these label values.
 
         Raises:

@@ -42,6 +42,17 @@ def is_partitioned(node: Node) -> bool:
     return node.events._broker is not None
 
 
+async def catch_up(nodes: Sequence[Node]) -> None:
+    """Wait until each node's copy of the log has the events that the others have published."""
+    if is_partitioned(nodes[0]):
+        return
+    stores = [node.events._store for node in nodes]
+    end = max([await store.end() for store in stores])
+    for store in stores:
+        while await store.end() < end:
+            await trio.sleep(0.001)
+
+
 async def conform(nodes: Sequence[Node]) -> None:
     """Publish on all nodes in turn, and compare what each of them reads."""
     first = nodes[0].events
@@ -50,6 +61,7 @@ async def conform(nodes: Sequence[Node]) -> None:
     for n in range(8):
         topic = nodes[n % len(nodes)].events.topic(("order.placed", "order.paid")[n % 3 == 0], int)
         stored.append(await topic.publish(n, key=f"k{n // 2 % 2}", metadata={"half": str(n // 4)}))
+    await catch_up(nodes)
 
     events = await first.search(limit=100)
     assert [(event.id, event.value) for event in events] == [*zip(stored, range(8), strict=True)]
@@ -75,6 +87,7 @@ async def ignore_repeated_ids(nodes: Sequence[Node]) -> None:
     assert await nodes[0].events.topic("bill.paid", int).publish(12, id="a") == "a"
     ids = await topics[-1].publish_many([13, 14, 15, 16], ids=["b", "a", "", "b"])
     assert ids[:2] + ids[3:] == ["b", "a", "b"]
+    await catch_up(nodes)
     stored = [*range(10, 17)] if is_partitioned(nodes[0]) else [10, 12, 13, 15]
     assert [e.value for e in await nodes[0].events.search("bill.**", limit=9)] == stored
 
@@ -149,6 +162,7 @@ async def read_many(nodes: Sequence[Node]) -> None:
     for begin in range(20, MANY, 46):
         await topic.publish_many(range(begin, begin + 46))
     await nodes[-1].events.topic("rare", int).publish(1)
+    await catch_up(nodes)
     for node in nodes:
         found = await node.events.search("many", offset=30, limit=MANY)
         assert [event.value for event in found] == [*range(30, MANY)]
@@ -193,6 +207,7 @@ def test_events_in_the_log_conform() -> None:
         await cluster[0].events.retention(quotas={"large": 700_000})
         with pytest.raises(UncertainError, match="only the first 1 of 2 events") as raised:
             await cluster[3].events.topic("large", bytes).publish_many([bytes(600_000)] * 2)
+        await catch_up(cluster.nodes)
         assert raised.value.facts["stored"] == len(await cluster[0].events.search("large")) == 1
 
     run_cluster(scenario, 4, first=3)

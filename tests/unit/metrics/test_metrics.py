@@ -69,7 +69,8 @@ def test_unresponsive_nodes_are_listed() -> None:
 
         assert found.missing == (names[3], names[4])
         assert found.value == 3.0
-        assert cluster.now - began < 1.5
+        # Storing the totals takes another timeout if the lost nodes had two of their replicas.
+        assert cluster.now - began < 2.1
 
     run_cluster(scenario, 5)
 
