@@ -49,7 +49,7 @@ async def catch_up(nodes: Sequence[Node]) -> None:
     stores = [node.events._store for node in nodes]
     end = max([await store.end() for store in stores])
     for store in stores:
-        while await store.end() < end:
+        while await store.end() < end:  # noqa: ASYNC110
             await trio.sleep(0.001)
 
 
