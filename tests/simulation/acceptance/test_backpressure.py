@@ -12,6 +12,7 @@ import pytest
 import trio
 
 import microos
+from microos._base import limits
 from tests.support.scenarios.backpressure import (
     CLIENT,
     KEYS,
@@ -217,6 +218,35 @@ def test_bursts_of_large_writes_wait_their_turn_on_slow_links_and_disks(kinds: s
         ]
         started_at = cluster.now
         results = await gather([*bursts, write_small_values])
+
+        assert [result for result in results if isinstance(result, Exception)] == []
+        assert cluster.now - started_at > 10.0, "the burst must outlast the default timeout"
+
+    run_cluster(scenario, 4, first=3, settings=microos.Settings.lan(), data_paths=True)
+
+
+@pytest.mark.seeds(3)
+@pytest.mark.parametrize("durable", [True, False])
+def test_a_burst_of_large_writes_lets_the_largest_small_ones_through(*, durable: bool) -> None:
+    """With its key and headers, such a write exceeds `SMALL_WRITE_MAX` in either kind of queue."""
+    value = bytes(limits.SMALL_WRITE_MAX - 16)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client = await start_client(cluster, CLIENT)
+        files = client.kv.bucket("files", bytes, durable=durable)
+        for number in range(3):
+            cluster.throttle(number, 1_000_000)
+            cluster.disk(number, sync=0.02)
+
+        async def write_small_values() -> None:
+            for _ in range(20):
+                await cluster.sleep(0.2)
+                await files.put("small", value)
+
+        burst = [partial(files.put, str(number), BLOB) for number in range(2 * BURST)]
+        started_at = cluster.now
+        results = await gather([*burst, write_small_values])
 
         assert [result for result in results if isinstance(result, Exception)] == []
         assert cluster.now - started_at > 10.0, "the burst must outlast the default timeout"

@@ -80,16 +80,19 @@ class _SessionQueue:
 
     def move_urgent_ahead(self) -> None:
         """Reorder the waiting commands. The sort is stable, so each kind keeps its own order."""
-        # Large writes are never refused here, so a burst of them would overtake the small ones
-        # until those had timed out. Each therefore takes a few along.
+        # Large events, tasks and values are never refused here, so a burst of them would overtake
+        # the other writes until those had timed out. We therefore take a few of those along.
         small = limits.SMALL_WRITE_MAX
         if any(len(each.body) > small and not each.is_refusable() for each in self.waiting):
             room = small
             for command in filter(_Command.is_refusable, self.waiting):
-                room -= len(command.body)
-                if room < 0:
-                    break
+                # The write that overshoots the room goes too. Otherwise, one that is larger than
+                # the room would never go, and would block those behind it. That is true of a large
+                # config change, and of a value that its key and headers take over the limit.
                 command.finish_by = inf
+                room -= len(command.body)
+                if room <= 0:
+                    break
         self.waiting = dict.fromkeys(sorted(self.waiting, key=_Command.is_refusable))
         self.has_new_urgent = False
 

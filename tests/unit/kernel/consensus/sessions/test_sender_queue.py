@@ -128,12 +128,13 @@ async def test_unanswered_writes_hold_back_the_next_but_renewals_overtake_it(
 async def test_a_large_write_takes_a_few_held_ones_along(autojump_clock: MockClock) -> None:
     shedder = WriteShedder(trio.current_time)
     large = bytes(100_000)
+    barely_small = bytes(limits.SMALL_WRITE_MAX + 50)  # A command adds headers to the value.
     async with open_log() as log:
-        for body in (bytes(WINDOW_MIN), b"sent", b"held", bytes(limits.SMALL_WRITE_MAX)):
+        for body in (bytes(WINDOW_MIN), b"sent", b"held", barely_small, b"left"):
             with shedder.admit("puts", 10.0):
                 log.start(body)
             await trio.sleep(2 * DELAY_MAX)
         log.start(large)
 
         batches = await log.later_batches()
-        assert batches[1:] == [[b"sent"], [b"held"], [large]]
+        assert batches[1:] == [[b"sent"], [b"held"], [barely_small], [large]]
