@@ -224,11 +224,14 @@ ACTIONS = {
 @pytest.mark.seeds(6)
 def test_random_commands_have_the_same_results_as_a_simple_model(seed: int) -> None:
     model, chance = Model(), Random(seed)
-    for _ in range(1000):
+    # About one seed in sixteen needs more than 1,000 steps to refresh enough logins.
+    for steps in range(1, 5001):
         (action,) = chance.choices([*ACTIONS], [*ACTIONS.values()])
         pause = chance.choices(PAUSES, [500, 50, 10, 2, 1])[0]
         model.step(action, int(chance.expovariate(0.5)), chance.randrange(20), pause)
-    assert len(model.spent) > 10 and model.repeated
+        if steps >= 1000 and len(model.spent) > 10 and model.repeated:
+            return
+    pytest.fail(f"too few refreshes: {len(model.spent)} spent tokens, {model.repeated} repeated")
 
 
 @given(st.binary(max_size=60))
