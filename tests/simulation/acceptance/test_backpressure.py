@@ -12,7 +12,6 @@ import pytest
 import trio
 
 import microos
-from microos._base import limits
 from tests.support.scenarios.backpressure import (
     CLIENT,
     KEYS,
@@ -228,8 +227,8 @@ def test_bursts_of_large_writes_wait_their_turn_on_slow_links_and_disks(kinds: s
 @pytest.mark.seeds(3)
 @pytest.mark.parametrize("durable", [True, False])
 def test_a_burst_of_large_writes_lets_the_largest_small_ones_through(*, durable: bool) -> None:
-    """With its key and headers, such a write exceeds `SMALL_WRITE_MAX` in either kind of queue."""
-    value = bytes(limits.SMALL_WRITE_MAX - 16)
+    """With its key and headers, such a write exceeds the 4 KiB of a small one in either queue."""
+    value = bytes(4096 - 16)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
