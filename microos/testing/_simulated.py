@@ -226,7 +226,7 @@ class _SimulatedTest:
             seed=self._plan.seed,
             settings=layout.settings,
             services=lambda _: layout.services,
-            platform_events=True,
+            platform_events=layout.settings.event.platform,
         )
 
     def run(self) -> None:

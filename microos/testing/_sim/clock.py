@@ -109,7 +109,7 @@ class MachineClock:
         assert 0 <= offset < TIME_MAX // 2
         self.sim = sim
         self.wall_offset = 0
-        """The sum of all wall clock jumps, in nanoseconds."""
+        """What the wall clock adds to `WALL_BASE` and the monotonic time, in nanoseconds."""
         self._offset = offset
         self._ratio = MILLION + ppm
 

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import trio
-from msgspec.structs import replace
 
 from microos._base.telemetry.log_record import DiagnosticConverter, kind_of
 from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
@@ -35,7 +34,7 @@ from microos.settings import Settings
 from microos.testing._accounts import AccountAccess
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
-from microos.testing._sim.machine import PORT, NodeMachine
+from microos.testing._sim.machine import PORT, NodeMachine, final_settings
 from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import FaultProfile, LinkFault, SimulatedNetwork
 from microos.testing._sim.process import SimulatedProcess
@@ -88,7 +87,10 @@ class ClusterMachine(NodeMachine):
     """A simulated machine that belongs to a `Cluster`."""
 
     def __init__(self, cluster: Cluster, number: int) -> None:
-        machine_clock = MachineClock(cluster._sim, offset=(number + 1) * SECOND)
+        # Monotonic clocks are unrelated, but wall clocks are within milliseconds, as under NTP.
+        uptime = (number + 1) * SECOND
+        machine_clock = MachineClock(cluster._sim, offset=uptime)
+        machine_clock.wall_offset = number % 10 * MILLISECOND - uptime
         super().__init__(cluster._sim, number, machine_clock, cluster._prefix, cluster._subnet)
         self.cluster = cluster
         self.sync_ns = cluster._sync_ns
@@ -108,18 +110,20 @@ class ClusterMachine(NodeMachine):
     def sync_time(self) -> int:
         return self.sync_ns // 4 + exponential(self.chance.getrandbits(64), self.sync_ns)
 
-    def settings(self) -> Settings:
-        assigned = {
+    def settings(self, **changes: Any) -> Settings:
+        """Return the settings of the machine's next node, with any further changes."""
+        changes = {**self.changes, **changes}
+        shared = self.cluster.settings
+        assigned: dict[str, Any] = {
             "name": self.name,
             "bind": f"{self.ip}:{PORT}",
             "seeds": self.cluster._seeds,
-            # Any path selects the simulated disk, whereas None would keep the data in memory.
-            "data_dir": Path(self.name),
+            # Any path selects the simulated disk, whereas None keeps the data in memory.
+            "data_dir": None if shared.replace(**changes).raft.observer else Path(self.name),
         }
-        settings = self.cluster.settings
         if self.cluster._zones:
-            assigned["ring"] = replace(settings.ring, zone=self.cluster._zones[self.number])
-        return replace(settings, **{**assigned, **self.changes})
+            assigned["ring"] = {"zone": self.cluster._zones[self.number]}
+        return final_settings(shared.replace(**assigned).replace(**changes))
 
     def observe(self, boot: int, source: str, what: object) -> None:
         sim = self.cluster._sim
@@ -137,12 +141,15 @@ class ClusterMachine(NodeMachine):
 
     async def live(self, process: SimulatedProcess) -> None:
         """Run a node until `stop` is set or the process is killed."""
-        runtime = self.runtime(process, partial(self.observe, process.boot))
         cluster = self.cluster
         services = cluster._services(self.number)
+        settings = self.settings()
+        # Without a data directory, the files end with the process, and no disk fault reaches them.
+        disk = None if settings.data_dir else MemoryDisk().attach()
+        runtime = self.runtime(process, partial(self.observe, process.boot), disk)
         try:
             async with open_in_runtime(
-                runtime, self.settings(), services, cluster._middleware, self.adapter_factory
+                runtime, settings, services, cluster._middleware, self.adapter_factory
             ) as node:
                 self.node = node
                 self.opened.set()
@@ -563,10 +570,15 @@ class Cluster(AccountAccess):
 
         Args:
             number: The machine number.
-            changes: Settings to override on this machine. The overrides persist across restarts.
+            changes: Settings to override on this machine, as for `Settings.replace`. The overrides
+                persist across restarts.
+
+        Raises:
+            SettingsError: If the settings are invalid.
         """
         machine = self._machines[number]
         assert not machine.running, f"node n{number} is already running"
+        machine.settings(**changes)  # Invalid changes must neither persist nor fail the whole run.
         machine.changes.update(changes)
         if machine.node is not None:
             self._departed.pop(machine.node.id, None)
@@ -607,7 +619,7 @@ class Cluster(AccountAccess):
         """
         machine = self._machines[number]
         assert not machine.running, f"node n{number} is already running"
-        if not (disk and machine.settings().data_dir):
+        if not disk:
             machine.memory_disk = MemoryDisk()
         self.start(number)
 

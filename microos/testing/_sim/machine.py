@@ -8,10 +8,13 @@ from collections.abc import Callable
 import trio
 
 from microos._base.security.user_credential import UserCredential
+from microos._kernel.port import avoid_seed_port
 from microos._kernel.runtime import Runtime
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.memory import MemoryDisk
 from microos._node.node import Node
+from microos.errors import SettingsError
+from microos.settings._settings import Settings, client_settings
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.gate import Gate
 from microos.testing._sim.memory_network import MemoryNetwork
@@ -21,6 +24,24 @@ from microos.testing._sim.tables import SimulatedTables
 
 PORT = 7946
 STALL_STEP = 10 * MILLISECOND
+
+
+def final_settings(settings: Settings) -> Settings:
+    """Return the settings that a real process would derive from these, and run its node with.
+
+    Raises:
+        SettingsError: If a real process would reject them.
+    """
+    if settings.client:
+        # The simulator has chosen the port, so another one will do even for a client's services.
+        settings = avoid_seed_port(client_settings(settings), needs_port=False)
+    # Only a real network needs a secret, without which simulations run faster.
+    errors = [
+        each for each in settings._validation_errors() if "requires a cluster secret" not in each
+    ]
+    if errors:
+        raise SettingsError(errors)
+    return settings
 
 
 class SimulatedMachine:
@@ -129,9 +150,11 @@ class NodeMachine(SimulatedMachine):
         disk: Disk | None = None,
     ) -> Runtime:
         """Return the simulated runtime for a node in this process, by default on its own disk."""
+        tables = None
         if disk is None:
             self.inject_faults(self.memory_disk)
             disk = self.memory_disk.attach()
+            tables = SimulatedTables(self.memory_disk, process.gate)
         credential = None
         if self.user_key:
             # Without any directories to keep keys in, the credential falls back on the given key.
@@ -147,7 +170,7 @@ class NodeMachine(SimulatedMachine):
             entropy=process.entropy,
             network=process.network,
             disk=disk,
-            tables=SimulatedTables(self.memory_disk, process.gate),
+            tables=tables,
             observe=observe,
             simulates_data_path=self.has_data_path,
             user_credential=credential,

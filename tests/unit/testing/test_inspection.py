@@ -28,7 +28,7 @@ async def test_the_log_outlives_a_node_and_shows_its_clock(nodes: testing.Cluste
     await nodes.wait_until(lambda: sorted(nodes.replica_owners("carts", "ann")) == [0, 1, 2], 30.0)
     assert nodes.followed(0) is None
     nodes.shift_wall_clock(0, 3600.0)
-    assert nodes.wall_clock(0) - nodes.wall_clock(1) == pytest.approx(3599.0)
+    assert nodes.wall_clock(0) - nodes.wall_clock(1) == pytest.approx(3600.0, abs=0.01)
     assert nodes.monotonic_clock(0) - nodes.monotonic_clock(1) == pytest.approx(-1.0)
 
     nodes.crash(2)
