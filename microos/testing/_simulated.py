@@ -16,7 +16,6 @@ import trio
 from microos._base import limits
 from microos._base.security.keyring import format_key
 from microos._base.signatures import signature_of
-from microos._endpoints.types import is_async
 from microos.service._service import Service, declared_functions
 from microos.settings import Settings
 from microos.testing._accounts import Accounts, Policy, catch_up, set_up_accounts
@@ -27,7 +26,7 @@ from microos.testing._sim.asyncio_front_end import (
     SimulatedFrontEnd,
 )
 from microos.testing._sim.asyncio_loop import VirtualTimeLoop
-from microos.testing._sim.cluster import SCENARIO_TIMEOUT, Cluster, ClusterMachine
+from microos.testing._sim.cluster import SCENARIO_TIMEOUT, Cluster, ClusterMachine, require_async
 from microos.testing._sim.clusters import Clusters, NamedCluster
 
 UNNAMED = ""
@@ -160,13 +159,7 @@ class _SimulationPlan:
     backend: Literal["asyncio", "trio"] | None
 
     def __post_init__(self) -> None:
-        for service in self.services:
-            if not all(map(is_async, declared_functions([service]))):
-                raise TypeError(
-                    f"service {service.name!r} defines synchronous (`def`) functions, which cannot "
-                    "run in virtual time; define them with `async def`, or use "
-                    "microos.testing.nodes"
-                )
+        require_async(self.services)
         if self.backend not in (None, "asyncio", "trio"):
             raise ValueError(f"backend must be 'asyncio' or 'trio', got {self.backend!r}")
 
@@ -215,8 +208,11 @@ class _SimulatedTest:
         self._loop = VirtualTimeLoop(self._cluster._sim)
         if self._services_backend == "asyncio":
             for each in self._clusters.values():
+                each._adapter_factory_of = lambda machine: partial(
+                    _front_end_of, machine, self._loop
+                )
                 for machine in each._machines:
-                    machine.adapter_factory = partial(_front_end_of, machine, self._loop)
+                    machine.adapter_factory = each._adapter_factory_of(machine)
 
     def _create(self, name: str, layout: _ClusterLayout) -> Cluster:
         earlier = list(self._clusters.values())

@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from microos._base.telemetry.log_record import DiagnosticConverter, kind_of
+from microos._endpoints.types import is_async
 from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
 from microos._kernel.storage.memory import MemoryDisk
 from microos._node.admin.operations import operations
@@ -29,7 +30,7 @@ from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.log._recent import LogLine
 from microos.ring.ring import seed_of, slot_of
-from microos.service._service import Service
+from microos.service._service import Service, declared_functions
 from microos.settings import Settings
 from microos.testing._accounts import AccountAccess
 from microos.testing._sim.clock import MachineClock
@@ -57,6 +58,16 @@ SCENARIO_TIMEOUT = 600.0
 
 IS_TRACED = False
 """Whether clusters compute a trace hash. Only microos's own tests that compare runs need one."""
+
+
+def require_async(services: Sequence[Service]) -> None:
+    """Raise `TypeError` if a service has functions that would run in threads."""
+    for service in services:
+        if not all(map(is_async, declared_functions([service]))):
+            raise TypeError(
+                f"service {service.name!r} defines synchronous (`def`) functions, which cannot "
+                "run in virtual time; define them with `async def`, or use microos.testing.nodes"
+            )
 
 
 class ObservableNetwork(SimulatedNetwork):
@@ -97,8 +108,10 @@ class ClusterMachine(NodeMachine):
         """The mean fsync latency, in nanoseconds."""
         self.opened = trio.Event()
         self.stop = trio.Event()
-        self.adapter_factory: AdapterFactory = same_loop_adapter
+        self.adapter_factory = cluster._adapter_factory_of(self)
         """Creates the adapter for event handlers and leader tasks at this machine's next start."""
+        self.services: Sequence[Service] | None = None
+        """What `Cluster.deploy` has installed, in place of the cluster's services."""
         self.changes: dict[str, Any] = {}
         """This machine's setting overrides, which take effect at its next start."""
         self.is_awaited = False
@@ -142,7 +155,7 @@ class ClusterMachine(NodeMachine):
     async def live(self, process: SimulatedProcess) -> None:
         """Run a node until `stop` is set or the process is killed."""
         cluster = self.cluster
-        services = cluster._services(self.number)
+        services = cluster._services(self.number) if self.services is None else self.services
         settings = self.settings()
         # Without a data directory, the files end with the process, and no disk fault reaches them.
         disk = None if settings.data_dir else MemoryDisk().attach()
@@ -229,6 +242,10 @@ class Cluster(AccountAccess):
         self._services = services
         self._middleware = middleware
         self._zones = zones
+        self._adapter_factory_of: Callable[[ClusterMachine], AdapterFactory] = lambda _: (
+            same_loop_adapter
+        )
+        """Returns the `adapter_factory` that a new machine starts with."""
 
         if fault_profile is None:
             fault_profile = FaultProfile(rare=False)  # No occasional spikes in latency.
@@ -565,6 +582,26 @@ class Cluster(AccountAccess):
         else:
             machine.memory_disk.kill()
 
+    def add_machine(self) -> int:
+        """Add a machine with an empty disk, and return its number. `start` starts its node."""
+        machine = ClusterMachine(self, len(self._machines))
+        self._machines.append(machine)
+        return machine.number
+
+    def deploy(self, number: int, *services: Service) -> None:
+        """Replace the services that a machine's node hosts, from its next start onward.
+
+        Args:
+            number: The machine number.
+            services: The services, which must use the same async library as the cluster's first
+                ones. Without any, the node is a daemon or a script.
+
+        Raises:
+            TypeError: If a service has synchronous (`def`) handlers.
+        """
+        require_async(services)
+        self._machines[number].services = services
+
     def start(self, number: int, **changes: Any) -> None:
         """Start the node on a machine that isn't running.
 
@@ -617,11 +654,19 @@ class Cluster(AccountAccess):
             number: The machine number.
             disk: Whether to keep the machine's disk (the default) or start with an empty one.
         """
+        if not disk:
+            self.erase_disk(number)
+        self.start(number)
+
+    def erase_disk(self, number: int) -> None:
+        """Give a machine that isn't running an empty disk.
+
+        Args:
+            number: The machine number.
+        """
         machine = self._machines[number]
         assert not machine.running, f"node n{number} is already running"
-        if not disk:
-            machine.memory_disk = MemoryDisk()
-        self.start(number)
+        machine.memory_disk = MemoryDisk()
 
     async def leave(self, number: int) -> None:
         """Make a node leave the cluster permanently, and wait for its process to exit.

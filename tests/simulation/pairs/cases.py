@@ -1,0 +1,156 @@
+"""Takes the shop through some circumstances, and chooses those of each case."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import ExitStack
+from functools import cache
+from itertools import combinations, cycle
+from random import Random
+from unittest.mock import patch
+
+from allpairspy import AllPairs
+
+import microos.testing
+from microos.db._backend import BUILTIN_BACKENDS
+from tests.simulation.pairs.circumstances import (
+    EVENTS,
+    MONTH,
+    NONSENSE,
+    OLD_LIMITS,
+    OLD_SETTINGS,
+    SETUPS,
+    TOPOLOGIES,
+    World,
+)
+from tests.simulation.pairs.sites import OperatorError, Site, release
+from tests.support.pairs.books import ENDPOINTS, Loss, now
+from tests.support.pairs.judge import Problem, judge
+from tests.support.pairs.outside import PROVIDERS
+from tests.support.shared_database import SERVERS
+
+VISITOR_INTERVAL = 0.6
+"""The mean number of seconds between a site's visitors."""
+
+RECOVERY = 20.0
+"""Seconds after the last event within which visitors have to be served again."""
+
+PATIENCE = 900.0
+"""Seconds that the books get to balance, which is longer than any finding lingers."""
+
+EVENT_PAIRS = list(combinations(EVENTS, 2))
+
+
+@cache
+def _setup_rows() -> list[list[str]]:
+    """Return a few combinations of setups, among which each pair of setups occurs."""
+    rows = AllPairs([TOPOLOGIES, *[(name, "") for name in SETUPS]])
+    return [[name for name in row if name] for row in rows]
+
+
+def case_for(events: tuple[str, str], seed: int) -> list[str]:
+    """Return two events with their setups.
+
+    An event's partners get the rows in turn, so that it meets every setup with any seed. Which
+    setups a given pair of events meets changes from night to night.
+    """
+    rows = _setup_rows()
+    first = seed + sum(map(list(EVENTS).index, events))
+    cases = ([*rows[(first + skipped) % len(rows)], *events] for skipped in range(len(rows)))
+    return next(case for case in cases if not any(set(pair) <= set(case) for pair in NONSENSE))
+
+
+def replay_command(case: Collection[str], seed: int) -> str:
+    return f'make pairs CASE="{" ".join(case)}" SEED={seed}'
+
+
+def run(
+    case: Collection[str], seed: int, is_known: Callable[[Problem], bool] = lambda _: False
+) -> list[Problem]:
+    """Return what the judge finds after some circumstances. The default is three machines."""
+    if unknown := set(case) - {*TOPOLOGIES, *SETUPS, *EVENTS}:
+        raise ValueError(f"{sorted(unknown)} are not among {[*TOPOLOGIES, *SETUPS, *EVENTS]}")
+
+    members = 1 if "one_machine" in case else 3
+    layouts = {"eu": (members,) if "daemons" in case else (members, *release(1).SERVICES)}
+    if "peered" in case:
+        layouts["us"] = (1, *release(1).SERVICES)
+    # These are the presets that real nodes choose.
+    settings = microos.Settings.local() if members == 1 else microos.Settings.lan()
+    if "old" in case:
+        settings = settings.replace(**OLD_SETTINGS)
+    problems: list[Problem] = []
+
+    @microos.testing.clusters(
+        layouts, seed=seed, settings=settings, timeout=3 * MONTH, schedules=True, backend="asyncio"
+    )
+    async def scenario(clusters: microos.testing.Clusters) -> None:
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                sites = [
+                    Site(name, clusters[name], tasks, seed, layouts[name][0]) for name in layouts
+                ]
+                world = World(clusters, sites)
+                await _set_up(world, case)
+                await _do_business(world, [name for name in EVENTS if name in case], seed)
+                problems.extend(await judge(sites, PATIENCE, is_known))
+        except* OperatorError as errors:
+            problems.append(Problem("eu", "the operator is stuck", str(errors.exceptions[0])))
+
+    with ExitStack() as patches:
+        backends = {"shared": "tests.support.shared_database:Connection"}
+        patches.enter_context(patch.dict(BUILTIN_BACKENDS, backends))
+        patches.enter_context(patch.dict(SERVERS, clear=True))
+        patches.enter_context(patch.dict(PROVIDERS, clear=True))
+        for name, value in OLD_LIMITS.items() if "old" in case else ():
+            patches.enter_context(patch(name, value))
+        scenario()
+    return problems
+
+
+async def _set_up(world: World, case: Collection[str]) -> None:
+    if "daemons" in case:
+        for _ in range(2):
+            world.eu.add_client(*release(1).SERVICES)
+    for site in world.sites:
+        await site.ready()
+        await site.sign_up_users()
+    for name, setup in SETUPS.items():
+        if name in case:
+            await setup(world)
+
+
+async def _do_business(world: World, events: list[str], seed: int) -> None:
+    """Let customers shop before, during and after the events."""
+    random = Random(f"{seed}/{events}")
+    random.shuffle(events)
+    is_open = True
+
+    async def shop_at(site: Site) -> None:
+        async with asyncio.TaskGroup() as visitors:
+            for endpoint in cycle(ENDPOINTS):
+                await site.awake()
+                if not is_open:
+                    return
+                visitors.create_task(site.customers.visit(endpoint))
+                await asyncio.sleep(site.random.uniform(0.5, 1.5) * VISITOR_INTERVAL)
+
+    async with asyncio.TaskGroup() as business:
+        for site in world.sites:
+            business.create_task(shop_at(site))
+        await asyncio.sleep(5.0)
+
+        if events:
+            outage = world.eu.books.declare(Loss.REQUESTS, now())
+            async with asyncio.TaskGroup() as running:
+                for name in events:
+                    happening = running.create_task(EVENTS[name](world))
+                    # The next one starts after it, or at some point while it lasts.
+                    overlap = random.choice([None, random.uniform(0, 3), random.uniform(0, 20)])
+                    await asyncio.wait([happening], timeout=overlap)
+            await asyncio.sleep(RECOVERY)
+            outage.until = now()
+
+        await asyncio.sleep(10.0)
+        is_open = False

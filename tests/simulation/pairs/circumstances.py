@@ -1,0 +1,292 @@
+"""What a cluster can be like, and what can happen to it.
+
+A *setup* is applied before the first customer arrives. An *event* happens while they shop, perhaps
+during another one, and must leave the machines as it found them. Both act on the site `eu`.
+
+Add one here for each feature that changes how the others behave. If it loses something, it has to
+declare that, and `Loss` lists all that the guarantees allow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+
+import microos
+from tests.simulation.pairs.sites import Machine, Site, release
+from tests.support.pairs.books import Loss, now
+from tests.support.pairs.judge import oldest_unfinished, read_records
+
+MONTH = 31 * 86_400.0
+
+
+@dataclass
+class World:
+    clusters: Any
+    """The `microos.testing.Clusters`."""
+    sites: list[Site]
+
+    @property
+    def eu(self) -> Site:
+        return self.sites[0]
+
+
+Circumstance = Callable[[World], Awaitable[None]]
+
+TOPOLOGIES = ("one_machine", "three_machines", "daemons")
+"""Each case has exactly one. The shop runs on the members, or on two clients of three daemons."""
+
+SETUPS: dict[str, Circumstance] = {}
+"""The other setups, in the order in which they are applied."""
+
+EVENTS: dict[str, Circumstance] = {}
+
+NONSENSE = {
+    ("one_machine", "partition"): "there is no link to cut",
+    ("one_machine", "replaced_machine"): "nothing is left, which is `restore_into_new_cluster`",
+}
+"""The pairs that are never run, with the reason. Neither are two topologies."""
+
+
+def setup(function: Circumstance) -> Circumstance:
+    SETUPS[function.__name__] = function
+    return function
+
+
+def event(function: Circumstance) -> Circumstance:
+    EVENTS[function.__name__] = function
+    return function
+
+
+# Setups.
+
+OLD_LIMITS = {
+    "microos._base.limits.EVENT_GROUPS_MAX": 8,
+    "microos._base.limits.SERIES_MAX": 16,
+    "microos._base.telemetry.durations.SERIES_MAX": 16,
+    # A member's table then costs as much with 25 entries as it otherwise does with 800.
+    "microos._kernel.membership.directory.THROTTLE_ABOVE": 10,
+    "microos._kernel.membership.directory.THROTTLE_PER_MEMBER": 0.01,
+}
+OLD_SETTINGS = {"task": {"quota": 1024 * 1024, "remembered_ids": 20}}
+"""With these, a short history fills the tables that take a real cluster months."""
+
+
+@setup
+async def old(world: World) -> None:
+    """Releases have come and gone, each with its own endpoints and groups, and so have scripts."""
+    eu = world.eu
+    for number in range(6):
+        bygone = microos.Service("orders", version=f"0.{number}")
+
+        @bygone.on("price.changed", group=f"prices-{number}", durable=True)
+        async def reprice(item: str) -> None:
+            pass
+
+        @bygone.task(name=f"report_{number}")
+        async def report() -> bytes:
+            return bytes(64 * 1024)
+
+        async def count() -> None:
+            pass
+
+        count.__name__ = f"count_{number}"
+        bygone.rpc(count)
+        async with eu.new_process(bygone):
+            await asyncio.sleep(1.0)
+            await eu.operate(lambda node: node.call(count))  # noqa: B023
+        if number == 5:
+            await asyncio.gather(*[site.pause(MONTH) for site in world.sites])
+            await eu.ready()
+
+    eu.books.declare(Loss.TASK_IDS, -inf)
+    reports = microos.Service("orders", version="0.9")
+    report = reports.task(_report)
+    async with eu.new_process(reports) as node:
+        for number in range(40):
+            await (await node.tasks.enqueue(report, id=f"report-{number}")).result()
+    for _ in range(20):
+        async with eu.new_process():
+            pass
+
+
+async def _report() -> bytes:
+    return bytes(64 * 1024)
+
+
+@setup
+async def peered(world: World) -> None:
+    """Two regions run the shop, and each imports the other's services and shipments."""
+    eu, us = world.sites
+    world.clusters.set_round_trip("eu", "us", 0.08)
+    for importer, provider in ((eu, us), (us, eu)):
+        shared = {"services": ["cart", "payment"], "topics": ["order.shipped"]}
+        await world.clusters.peer(importer.name, provider.name, **shared)
+        importer.imports.append(provider)
+
+
+@setup
+async def canary(world: World) -> None:
+    """The next release gets a fifth of the work."""
+    world.eu.add_client(*release(2).SERVICES)
+    await world.eu.ready()
+    for service in ("orders", "payment"):
+        await world.eu.operate(lambda node: node.routes.split(service, {"2.0": 0.2}))  # noqa: B023
+
+
+@setup
+async def policy(world: World) -> None:
+    """The shop has an account, and the rules on calls and data are enforced."""
+    eu = world.eu
+    auth = eu.any_member().auth
+    secret = await auth.accounts.create("office", scopes=["staff", "microos:admin"])
+    eu.script_settings["auth"] = {"client_id": "office", "client_secret": secret}
+    secret = await auth.accounts.create("shop", scopes=["staff"])
+    account = {"client_id": "shop", "client_secret": secret}
+    await eu.restart_in_turn(lambda each: each.has_shop and each.settings.update(auth=account))
+
+    rules = eu.any_member().auth.policy
+    for resource in ("payment.*", "cart.*", "event.read/order.shipped"):
+        await rules.allow(resource)
+    await rules.allow("orders.*", scope="customer")
+    for resource in ("kv.*/*", "db.*/*", "lock.*/*", "event.*/*", "config.*/*", "task.*/*"):
+        await rules.allow(resource, scope="staff")
+    await rules.set_mode("enforce")
+
+
+# Events.
+
+
+@event
+async def deployment(world: World) -> None:
+    def install(machine: Machine) -> None:
+        if machine.has_shop:
+            world.eu.nodes.deploy(machine.number, *release(2).SERVICES)
+
+    await world.eu.restart_in_turn(install)
+
+
+@event
+async def power_cut(world: World) -> None:
+    async with world.eu.all_down("power cut"):
+        await asyncio.sleep(5.0)
+    await world.eu.ready()
+
+
+@event
+async def replaced_machine(world: World) -> None:
+    eu = world.eu
+    async with eu.runbook:
+        async with eu.random.choice(eu.members).held_down("lost disk"):
+            await asyncio.sleep(5.0)
+        await eu.whole()
+
+
+@event
+async def partition(world: World) -> None:
+    eu = world.eu
+    alone = eu.random.choice(eu.members).number
+    eu.nodes.partition([alone], [each.number for each in eu.machines if each.number != alone])
+    await asyncio.sleep(25.0)
+    eu.nodes.heal()
+
+
+@event
+async def pause(world: World) -> None:
+    await world.eu.awake()
+    await world.eu.pause(25.0)
+
+
+@event
+async def month_off(world: World) -> None:
+    async def switch_off(site: Site) -> None:
+        outage = site.books.declare(Loss.REQUESTS, now())
+        async with site.suspended(), site.all_down("stop"):
+            await asyncio.sleep(MONTH)
+        await site.ready()
+        outage.until = now() + 30.0
+
+    await world.eu.awake()
+    await asyncio.gather(*map(switch_off, world.sites))
+
+
+@event
+async def clock_step(world: World) -> None:
+    """One member's clock jumps by a minute, until NTP corrects it."""
+    eu = world.eu
+    number = eu.random.choice(eu.members).number
+    step = eu.random.choice([-60.0, 60.0])
+    eu.nodes.shift_wall_clock(number, step)
+    await asyncio.sleep(15.0)
+    eu.nodes.shift_wall_clock(number, -step)
+
+
+async def _restore_after(site: Site, disaster: Awaitable[None], *, events: bool) -> None:
+    async with site.runbook:
+        since = oldest_unfinished(site.books, await site.operate(read_records))
+        backup = await site.operate(lambda node: node.backup(events=events))
+        lost = site.books.declare(Loss.CHANGES_SINCE_BACKUP, since)
+        await disaster
+        await site.operate(lambda node: node.restore(backup))
+        await site.whole()
+        lost.until = now()
+
+
+@event
+async def restore_in_place(world: World) -> None:
+    """Something has damaged the data, so it is taken back to a backup with events."""
+    await _restore_after(world.eu, asyncio.sleep(8.0), events=True)
+
+
+@event
+async def restore_into_new_cluster(world: World) -> None:
+    async def lose_everything() -> None:
+        await asyncio.sleep(3.0)
+        async with world.eu.all_down("lost disk"):
+            await asyncio.sleep(5.0)
+        await world.eu.ready()
+
+    await _restore_after(world.eu, lose_everything(), events=False)
+
+
+@event
+async def full_disk(world: World) -> None:
+    eu = world.eu
+    number = eu.random.choice(eu.members).number
+    eu.nodes.disk(number, full=True)
+    await asyncio.sleep(20.0)
+    eu.nodes.disk(number, full=False)
+
+
+@event
+async def failing_check(world: World) -> None:
+    world.eu.provider.is_healthy = False
+    await asyncio.sleep(15.0)
+    world.eu.provider.is_healthy = True
+
+
+@event
+async def slow_dependency(world: World) -> None:
+    world.eu.provider.latency *= 10
+    await asyncio.sleep(25.0)
+    world.eu.provider.latency /= 10
+
+
+@event
+async def spike(world: World) -> None:
+    """A sale brings three times the visitors that the card provider can serve."""
+    await world.eu.customers.arrive(30.0, 240, ["orders.place", *["payment.quote"] * 2])
+
+
+@event
+async def rotated_secret(world: World) -> None:
+    eu = world.eu
+    old, new = eu.nodes.settings.secret, "bmV3IHNlY3JldCBvZiB0aGUgc2hvcCdzIGNsdXN0ZXI="
+    async with eu.runbook:
+        for secret in (f"{old},{new}", f"{new},{old}", new):
+            await eu.restart_in_turn(lambda each: each.settings.update(secret=secret))  # noqa: B023
+    eu.script_settings["secret"] = new

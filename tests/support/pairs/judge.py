@@ -1,0 +1,376 @@
+"""Asks what a user would: is my data right, does everything still work, and was I told?
+
+The judge uses the public API, from processes of its own. It knows the shop and the customers'
+books, but not what has happened to the cluster, so it must never get a rule for one circumstance.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import microos
+from microos import errors
+from microos.auth import acting_as
+from tests.support.pairs import shop
+from tests.support.pairs.books import PASSWORD, USERS, Books, Loss, Request, now, owner_of
+
+POLL_INTERVAL = 5.0
+"""Seconds between the first inspections. Later ones are further apart."""
+
+FAILURES_TOLERATED = 0.02
+"""The share of requests that may fail although no circumstance has declared it."""
+
+RECORDS_BY_ENDPOINT = {
+    "cart.add": ("carts",),
+    "cart.note": ("notes",),
+    "orders.advertise": ("adverts",),
+    "orders.place": ("orders",),
+    "payment.quote": (),
+}
+"""The records in which a request leaves its ID."""
+
+RECORDS_OF_A_DELIVERY = ("payments", "parcels", "points", "mails", "reminders")
+"""The further records of an order that can be delivered."""
+
+Records = Mapping[str, Sequence[str]]
+"""The IDs in each of a site's records."""
+
+
+class Site(Protocol):
+    """A cluster that runs the shop."""
+
+    name: str
+    books: Books
+    imports: Sequence[Site]
+    """The sites whose events this one receives."""
+
+    def new_process(self, *services: microos.Service) -> AbstractAsyncContextManager[microos.Node]:
+        """Open a client that may do everything, and wait until it is ready."""
+
+    def tracebacks(self) -> list[str]:
+        """Return every traceback that the site's processes have logged."""
+
+
+class Problem(NamedTuple):
+    site: str
+    symptom: str
+    """The kind of problem, such as `missing mails`, by which a known defect is recognized."""
+    details: str
+
+    def __str__(self) -> str:
+        return f"{self.site}: {self.symptom}: {self.details}"
+
+
+async def judge(
+    sites: Sequence[Site], patience: float, is_known: Callable[[Problem], bool] = lambda _: False
+) -> list[Problem]:
+    """Return what is wrong with the sites, once the customers have gone home.
+
+    Args:
+        patience: Seconds that the sites get to calm down, because retries back off and findings
+            linger.
+        is_known: Whether a problem is expected to stay, so that waiting for it isn't worthwhile.
+    """
+    problems = await _wait_for_calm(sites, patience, is_known)
+    for site in sites:
+        problems += _check_responses(site)
+        problems += await _try_every_feature(site)
+        problems += _check_tracebacks(site)
+    return problems
+
+
+# What gets time to come right.
+
+
+async def _wait_for_calm(
+    sites: Sequence[Site], patience: float, is_known: Callable[[Problem], bool]
+) -> list[Problem]:
+    started = now()
+    first_ticks: dict[str, Sequence[str]] = {}
+    async with AsyncExitStack() as processes:
+        nodes: dict[str, microos.Node] = {}
+
+        async def inspect(site: Site) -> list[Problem]:
+            if site.name not in nodes:
+                nodes[site.name] = await processes.enter_async_context(site.new_process())
+            node = nodes[site.name]
+            records = await read_records(node)
+            problems = list(_balance(site, records))
+            if first_ticks.setdefault(site.name, records["ticks"]) == records["ticks"]:
+                problems.append(Problem(site.name, "schedule stopped", str(records["ticks"])))
+            return problems + await _unfinished_work(site, node) + await _findings(site, node)
+
+        while True:
+            problems: list[Problem] = []
+            for site in sites:
+                try:
+                    problems += await inspect(site)
+                except microos.MicroosError as error:
+                    problems.append(Problem(site.name, "records unreadable", repr(error)))
+            waited = now() - started
+            if all(map(is_known, problems)) or waited >= patience:
+                return problems
+            await asyncio.sleep(max(POLL_INTERVAL, waited / 4))
+
+
+async def read_records(node: microos.Node) -> Records:
+    """Return what the shop has stored. An ID that is filed under another user says so."""
+    records: defaultdict[str, list[str]] = defaultdict(list)
+
+    def file(record: str, request_id: str, user: str) -> None:
+        is_own = owner_of(request_id).endswith(f"-{user}")
+        records[record].append(request_id if is_own else f"{request_id} (under {user})")
+
+    async for user, items in node.kv.bucket("carts", list[str], durable=True).scan():
+        for item in items:
+            file("carts", item, user)
+    async for user, points in node.kv.bucket("points", shop.Points, durable=True).scan():
+        for order_id in points.orders:
+            file("points", order_id, user)
+    async for item, user in node.kv.bucket("notes", str).scan():
+        file("notes", item, user)
+    async for order_id, order in node.db.table("orders", shop.Order, database="shop").scan():
+        file("orders", order_id, order.customer)
+    for item, user in ((await node.config.read_latest("adverts")).value or {}).items():
+        file("adverts", item, user)
+    for name in ("payments", "parcels", "mails", "reminders", "copies"):
+        bucket = node.kv.bucket(name, str, durable=True)
+        records[name] = [key async for key, state in bucket.scan() if state == "done"]
+    records["ticks"] = [
+        tick async for _, tick in node.kv.bucket("office", str, durable=True).scan()
+    ]
+    return records
+
+
+def _effects(request: Request) -> tuple[str, ...]:
+    """Return the records that hold a request's ID once all of its work is done."""
+    records = RECORDS_BY_ENDPOINT[request.endpoint]
+    if request.endpoint == "orders.place" and shop.is_deliverable(request.id):
+        return records + RECORDS_OF_A_DELIVERY
+    return records
+
+
+def oldest_unfinished(books: Books, records: Records) -> float:
+    """Return the start of the oldest request that a backup might catch halfway.
+
+    The database isn't in the backup, so an order whose event has yet to be relayed is lost.
+    """
+    starts = [now()]
+    for request in books.requests:
+        is_finished = all(request.id in records[name] for name in _effects(request))
+        if request.id in records["orders"] and not is_finished:
+            starts.append(request.started)
+    return min(starts)
+
+
+def _balance(site: Site, records: Records) -> Iterator[Problem]:
+    """Compare the customers' books with the records."""
+    required: defaultdict[str, set[str]] = defaultdict(set)
+    allowed: defaultdict[str, set[str]] = defaultdict(set)
+
+    for request in site.books.requests:
+        effects = _effects(request)
+        if request.outcome == "refused" or not effects:
+            continue
+        is_in_memory = request.endpoint == "cart.note"
+        loss = Loss.IN_MEMORY_KEYS if is_in_memory else Loss.CHANGES_SINCE_BACKUP
+        if site.books.excuses(request, loss):
+            # A restore can stop a saga anywhere, even between a charge and its refund.
+            for name in (*effects, "payments"):
+                allowed[name].add(request.id)
+        # A request with an uncertain outcome happens either completely or not at all.
+        elif request.outcome == "done" or request.id in records[effects[0]]:
+            for name in effects:
+                required[name].add(request.id)
+
+    for provider in site.imports:
+        for request in provider.books.requests:
+            if "mails" in _effects(request) and request.outcome != "refused":
+                is_lost = provider.books.excuses(request, Loss.CHANGES_SINCE_BACKUP)
+                is_certain = request.outcome == "done" and not is_lost
+                (required if is_certain else allowed)["copies"].add(request.id)
+
+    for name in ("carts", "notes", "adverts", "orders", *RECORDS_OF_A_DELIVERY, "copies"):
+        found = Counter(records[name])
+        differences = {
+            "missing": required[name] - set(found),
+            "stray": set(found) - required[name] - allowed[name],
+            "repeated": {each for each, times in found.items() if times > 1},
+        }
+        for difference, ids in differences.items():
+            if ids:
+                yield Problem(site.name, f"{difference} {name}", _examples(sorted(ids)))
+
+
+async def _unfinished_work(site: Site, node: microos.Node) -> list[Problem]:
+    problems = []
+    for function in ("orders.checkout", "payment.refund", "mail.send"):
+        for state in ("scheduled", "queued", "running", "retrying"):
+            if tasks := await node.tasks.search(function, state=state):
+                details = _examples([f"{each.id} is {state}" for each in tasks])
+                problems.append(Problem(site.name, "unfinished tasks", details))
+    for group in await node.events.groups():
+        if group.lag and group.consumers:
+            problems.append(Problem(site.name, "unhandled events", f"{group.lag} in {group.name}"))
+    return problems
+
+
+async def _findings(site: Site, node: microos.Node) -> list[Problem]:
+    declared = {check for each in site.books.losses for check in each.loss.findings}
+    return [
+        Problem(site.name, f"doctor reports {finding.check}", finding.problem)
+        for finding in await node.monitor.findings()
+        if finding.level != "info" and finding.check not in declared
+    ]
+
+
+# What has to be right at the first try.
+
+
+def _check_responses(site: Site) -> Iterator[Problem]:
+    requests = site.books.requests
+    leaks = [
+        f"{owner_of(request.id)} saw {seen}"
+        for request in requests
+        for seen in request.seen
+        if owner_of(seen) != owner_of(request.id)
+    ]
+    if leaks:
+        yield Problem(site.name, "saw another's data", _examples(leaks))
+
+    undisturbed = [each for each in requests if not site.books.excuses(each, Loss.REQUESTS)]
+    failed = [f"{each.endpoint}: {each.error}" for each in undisturbed if each.outcome != "done"]
+    if not undisturbed:
+        yield Problem(site.name, "no visitors", "all requests were made during a declared outage")
+    elif len(failed) > FAILURES_TOLERATED * len(undisturbed):
+        details = f"of {len(undisturbed)}, {_examples(failed)}"
+        yield Problem(site.name, "visitors were turned away", details)
+
+
+async def _try_every_feature(site: Site) -> list[Problem]:
+    """Start a process with a service that the cluster has never seen, and use each feature once."""
+    newcomer = _Newcomer()
+    problems = []
+    try:
+        async with site.new_process(newcomer.service) as node:
+            for feature, use in newcomer.features().items():
+                try:
+                    async with asyncio.timeout(newcomer.TIMEOUT):
+                        await use(node)
+                except (microos.MicroosError, TimeoutError, AssertionError) as error:
+                    problems.append(Problem(site.name, f"first use of {feature}", repr(error)))
+    except microos.MicroosError as error:
+        problems.append(Problem(site.name, "no process can start", repr(error)))
+    return problems
+
+
+class _Newcomer:
+    """A new service. Each of its `use_` methods raises an exception unless a feature works."""
+
+    TIMEOUT = 30.0
+    """Seconds for each feature."""
+
+    def __init__(self) -> None:
+        self.service = microos.Service("newcomer")
+        self._greeted = asyncio.Event()
+
+        @self.service.on("newcomer.arrived", group="newcomer", durable=True)
+        async def greet(name: str) -> None:
+            self._greeted.set()
+
+        @self.service.task
+        async def double(number: int) -> int:
+            return await microos.current_task().step("double", _double, number)
+
+        self._task = double
+
+    def features(self) -> dict[str, Callable[[microos.Node], Awaitable[None]]]:
+        names = [name for name in vars(_Newcomer) if name.startswith("use_")]
+        return {name.removeprefix("use_"): getattr(self, name) for name in names}
+
+    async def use_calls(self, node: microos.Node) -> None:
+        await node.call(shop.quote, "newcomer")
+
+    async def use_discovery(self, node: microos.Node) -> None:
+        assert {each.name for each in shop.SERVICES} <= set(node.discovery.services())
+
+    async def use_accounts(self, node: microos.Node) -> None:
+        token = await node.auth.issue(USERS[0], PASSWORD, user=True)
+        with acting_as(await node.auth.verify(token.access_token)):
+            await node.call(shop.note, "newcomer")
+
+    async def use_buckets(self, node: microos.Node) -> None:
+        for name, is_durable in (("newcomer-memory", False), ("newcomer-disk", True)):
+            bucket = node.kv.bucket(name, int, durable=is_durable)
+            assert await bucket.incr("uses") == 1
+            assert await bucket.get("uses") == 1
+
+    async def use_locks(self, node: microos.Node) -> None:
+        async with node.sync.lock(f"points-{USERS[0]}"):
+            pass
+
+    async def use_config(self, node: microos.Node) -> None:
+        await node.config.set("newcomer", 1)
+        assert node.config.get("newcomer") == 1
+
+    async def use_databases(self, node: microos.Node) -> None:
+        table = node.db.table("newcomers", shop.Order, database="shop")
+        await table.create("1", shop.Order("1", "newcomer"))
+        assert await table.count() == 1
+
+    async def use_tasks(self, node: microos.Node) -> None:
+        handle = await node.tasks.enqueue(self._task, 21, id="newcomer")
+        assert await handle.result(timeout=self.TIMEOUT) == 42
+
+    async def use_events(self, node: microos.Node) -> None:
+        await node.events.topic("newcomer.arrived", str).publish("hello", id="newcomer")
+        await self._greeted.wait()
+
+    async def use_retention(self, node: microos.Node) -> None:
+        retention = (await node.events.retention()).seconds
+        (newest,) = await node.events.search("newcomer.arrived", limit=1, reverse=True)
+        # Events are removed in chunks, so one may stay somewhat longer than it has to.
+        expired = await node.events.search("order.*", until=newest.time - 2 * retention)
+        assert not expired, f"{expired[0].id} is {newest.time - expired[0].time:.0f} s old"
+
+    async def use_metrics(self, node: microos.Node) -> None:
+        await node.call(shop.quote, "newcomer")
+        assert not (await node.metrics.cluster("pairs_orders")).missing
+
+    async def use_logs(self, node: microos.Node) -> None:
+        assert not (await node.logs.read(limit=1)).missing
+
+    async def use_traces(self, node: microos.Node) -> None:
+        with microos.span("newcomer") as span:
+            span.keep()
+            await node.call(shop.quote, "newcomer")
+            trace_id = microos.trace.headers()["traceparent"].split("-")[1]
+        trace = await node.traces.read(trace_id)
+        assert "payment.quote" in {each.name for each in trace.spans}
+
+
+async def _double(number: int) -> int:
+    return 2 * number
+
+
+_EXCEPTION = re.compile(r"^[ |]*([\w.]+(?:Error|Exception))\b", re.MULTILINE)
+_ORDINARY_ERRORS = {*errors.__all__, "UndeliverableError", "ConnectionError", "TimeoutError"}
+
+
+def _check_tracebacks(site: Site) -> Iterator[Problem]:
+    """Report the platform's own tracebacks, as opposed to those of handlers that met an outage."""
+    for traceback in dict.fromkeys(site.tracebacks()):
+        is_in_application = f"{Path(__file__).parent.name}/" in traceback
+        names = [name.rpartition(".")[2] for name in _EXCEPTION.findall(traceback)]
+        if not (is_in_application and _ORDINARY_ERRORS.issuperset(names[-1:])):
+            yield Problem(site.name, "traceback", traceback)
+
+
+def _examples(items: Sequence[str]) -> str:
+    return f"{len(items)}, such as {'; '.join(items[:3])}"

@@ -1,0 +1,221 @@
+"""A shop that uses every package, as the guides say and with the default options.
+
+    a visit ──▶ cart.add, cart.note            a durable and an in-memory bucket, for each user
+            ──▶ payment.quote                  a cached function, and the card provider
+            ──▶ orders.advertise               config
+            ──▶ orders.place ──▶ outbox ──▶ order.placed ──▶ checkout ──▶ order.shipped ──▶ mail
+
+It follows `examples/shop`, but each request has an ID, which every effect of that request stores.
+The judge can therefore tell what is missing, what is there twice, and whose it is.
+
+If a circumstance can only be survived with a workaround in here, that is a defect of microos.
+"""
+
+import os
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from datetime import datetime
+
+import microos
+from microos import log
+from microos.db import Table
+from microos.kv import Bucket
+from tests.support.pairs.outside import card_provider, database_url, orders_placed
+
+RELEASE = int(os.environ.get("SHOP_RELEASE", "1"))
+"""The second release adds a field to the orders and a step to the checkout."""
+
+cart = microos.Service("cart", version=f"{RELEASE}.0")
+orders = microos.Service("orders", version=f"{RELEASE}.0")
+payment = microos.Service("payment", version=f"{RELEASE}.0")
+mail = microos.Service("mail", version=f"{RELEASE}.0")
+SERVICES = (orders, cart, payment, mail)
+
+logger = log.get("shop")
+
+REMINDER_DELAY = 10.0
+
+
+def durable(name: str) -> Bucket[str]:
+    return microos.current_node().kv.bucket(name, str, durable=True)
+
+
+def current_user() -> str:
+    identity = microos.current_call().identity
+    if identity is None:
+        raise microos.UnauthorizedError("log in first")
+    return identity.name
+
+
+# The cart. Like all endpoints for visitors, these return the IDs that the visitor gets to see.
+
+
+@cart.rpc
+async def add(item: str) -> list[str]:
+    carts = microos.current_node().kv.bucket("carts", list[str], durable=True)
+    return await carts.update(current_user(), lambda items: [*items, item], initial=[])
+
+
+@cart.rpc(idempotent=True)
+async def note(item: str) -> list[str]:
+    await microos.current_node().kv.bucket("notes", str).put(item, current_user())
+    return []
+
+
+# The payments.
+
+
+@microos.cached(ttl=60.0)
+async def fee_cents() -> int:
+    return 30
+
+
+@payment.rpc(idempotent=True)
+async def quote(item: str) -> list[str]:
+    """Ask the provider for its terms, which needs no account and stores nothing."""
+    await card_provider().request()
+    await fee_cents()
+    return []
+
+
+@payment.rpc(idempotent=True)
+async def charge(order_id: str) -> None:
+    await card_provider().request()
+    state = await durable("payments").update(order_id, lambda old: old or "done", initial="")
+    if state == "undone":
+        raise microos.ConflictError(f"the order {order_id!r} has been refunded")
+
+
+@payment.task
+async def refund(order_id: str) -> None:
+    await durable("payments").update(order_id, lambda _: "undone", initial="")
+
+
+@payment.check(every=2.0)
+async def provider_status() -> None:
+    if not card_provider().is_healthy:
+        raise ConnectionError("the card provider reports an incident")
+
+
+# The orders.
+
+
+@dataclass
+class Order:
+    id: str
+    customer: str
+
+
+if RELEASE > 1:
+
+    @dataclass
+    class Order:  # type: ignore[no-redef]
+        id: str
+        customer: str
+        is_insured: bool = False
+
+
+@dataclass
+class Points:
+    """The orders that have earned a customer points, and the fencing token of the last writer."""
+
+    orders: list[str] = field(default_factory=list)
+    token: int = 0
+
+
+class UndeliverableError(microos.RejectedError):
+    reason = "undeliverable"
+
+
+def is_deliverable(order_id: str) -> bool:
+    return int(order_id.rpartition("-")[2]) % 4 != 0
+
+
+@orders.lifespan
+async def table() -> AsyncIterator[Table[Order]]:
+    db = microos.current_node().db
+    await db.serve("shop", database_url())
+    yield db.table("orders", Order, database="shop")
+
+
+@orders.rpc(idempotent=True, scope="customer")
+async def place(order_id: str) -> list[str]:
+    order = Order(order_id, current_user())
+    try:
+        await table.get().create(order_id, order, publish={"order.placed": order})
+    except microos.ConflictError:
+        pass  # This is a retry.
+    else:
+        orders_placed.inc()
+        logger.info("order placed", order=order_id)
+    return [record.id for record in await table.get().search(customer=order.customer)]
+
+
+@orders.rpc(idempotent=True, scope="customer")
+async def advertise(item: str) -> list[str]:
+    await microos.current_node().config.set(f"adverts.{item}", current_user())
+    return []
+
+
+@orders.on("order.placed", group="checkout", durable=True)
+async def start_checkout(order: Order) -> None:
+    await microos.current_node().tasks.enqueue(checkout, order, id=f"checkout-{order.id}")
+
+
+@orders.task(raises=[UndeliverableError])
+async def checkout(order: Order) -> None:
+    task = microos.current_task()
+    await task.on_failure("refund", refund, order.id)
+    await task.step("charge", charge, order.id)
+    if RELEASE > 1:
+        await task.step("insure", fee_cents)
+    await task.step("ship", ship, order.id)
+    await task.step("reward", reward, order)
+    shipped = microos.current_node().events.topic("order.shipped", str)
+    await shipped.publish(order.id, key=order.id, id=order.id)
+
+
+async def ship(order_id: str) -> None:
+    if not is_deliverable(order_id):
+        raise UndeliverableError("we don't deliver there")
+    with microos.span("ship"):
+        await durable("parcels").put(order_id, "done")
+
+
+async def reward(order: Order) -> None:
+    """Read and then write, so that only the lock keeps two orders from losing each other."""
+    node = microos.current_node()
+    accounts = node.kv.bucket("points", Points, durable=True)
+    async with node.sync.lock(f"points-{order.customer}") as lease:
+        earlier = await accounts.get(order.customer) or Points()
+        new = Points(sorted({*earlier.orders, order.id}), lease.token)
+
+        def fenced(stored: Points) -> Points:
+            if stored.token > new.token:
+                raise microos.LeaseLostError(f"the token {new.token} is out of date")
+            return new
+
+        await accounts.update(order.customer, fenced, initial=Points())
+
+
+@orders.cron("*/10 * * * * *")
+async def take_stock(tick: datetime) -> None:
+    await durable("office").put("stock taken", tick.isoformat())
+
+
+# The mails.
+
+
+@mail.task
+async def send(order_id: str, kind: str) -> None:
+    await durable(kind).put(order_id, "done")
+
+
+@mail.on("order.shipped", group="mail", durable=True)
+async def confirm(order_id: str, event: microos.Event[str]) -> None:
+    if event.cluster:  # Its own cluster sends the mails.
+        await durable("copies").put(order_id, "done")
+        return
+    tasks = microos.current_node().tasks
+    await tasks.enqueue(send, order_id, "mails", id=f"mail-{order_id}")
+    await tasks.enqueue(send, order_id, "reminders", id=f"remind-{order_id}", delay=REMINDER_DELAY)
