@@ -61,11 +61,12 @@ class Loss(_Allowance, Enum):
 
 @dataclass
 class DeclaredLoss:
-    """A loss that affects the requests which overlap a period."""
+    """A loss that affects the requests to some endpoints which overlap a period."""
 
     loss: Loss
     since: float
     until: float = inf
+    endpoints: Sequence[str] = ENDPOINTS
 
 
 @dataclass
@@ -92,8 +93,10 @@ class Books:
     requests: list[Request] = field(default_factory=list)
     losses: list[DeclaredLoss] = field(default_factory=list)
 
-    def declare(self, loss: Loss, since: float, until: float = inf) -> DeclaredLoss:
-        declared = DeclaredLoss(loss, since, until)
+    def declare(
+        self, loss: Loss, since: float, until: float = inf, endpoints: Sequence[str] = ENDPOINTS
+    ) -> DeclaredLoss:
+        declared = DeclaredLoss(loss, since, until, endpoints)
         self.losses.append(declared)
         return declared
 
@@ -105,6 +108,7 @@ class Books:
         return any(
             each.loss is loss and each.since <= ended and request.started <= each.until
             for each in self.losses
+            if request.endpoint in each.endpoints
         )
 
 

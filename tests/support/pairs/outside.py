@@ -17,7 +17,7 @@ class CardProvider:
     """A dependency with a limited capacity. A test may slow it down, or fail its status page."""
 
     def __init__(self) -> None:
-        self.latency = 0.2
+        self.latency = float(os.environ.get("SHOP_PROVIDER_LATENCY", "0.2"))
         self.is_healthy = True
         self._connections = asyncio.Semaphore(CONNECTIONS)
 
