@@ -29,6 +29,7 @@ class World:
     clusters: Any
     """The `microos.testing.Clusters`."""
     sites: list[Site]
+    backups_have_events: bool = False
 
     @property
     def eu(self) -> Site:
@@ -124,7 +125,7 @@ async def peered(world: World) -> None:
     eu, us = world.sites
     world.clusters.set_round_trip("eu", "us", 0.08)
     for importer, provider in ((eu, us), (us, eu)):
-        shared = {"services": ["cart", "payment"], "topics": ["order.shipped"]}
+        shared = {"services": ["cart", "payment"], "topics": ["order.shipped", "stock.taken"]}
         await world.clusters.peer(importer.name, provider.name, **shared)
         importer.imports.append(provider)
 
@@ -150,12 +151,17 @@ async def policy(world: World) -> None:
     await eu.restart_in_turn(lambda each: each.has_shop and each.settings.update(auth=account))
 
     rules = eu.any_member().auth.policy
-    for resource in ("payment.*", "cart.*", "event.read/order.shipped"):
+    for resource in ("payment.*", "cart.*", "event.read/*"):
         await rules.allow(resource)
     await rules.allow("orders.*", scope="customer")
     for resource in ("kv.*/*", "db.*/*", "lock.*/*", "event.*/*", "config.*/*", "task.*/*"):
         await rules.allow(resource, scope="staff")
     await rules.set_mode("enforce")
+
+
+@setup
+async def backups_with_events(world: World) -> None:
+    world.backups_have_events = True
 
 
 # Events.
@@ -225,10 +231,11 @@ async def clock_step(world: World) -> None:
     eu.nodes.shift_wall_clock(number, -step)
 
 
-async def _restore_after(site: Site, disaster: Awaitable[None], *, events: bool) -> None:
+async def _restore_after(world: World, disaster: Awaitable[None]) -> None:
+    site = world.eu
     async with site.runbook:
         since = oldest_unfinished(site.books, await site.operate(read_records))
-        backup = await site.operate(lambda node: node.backup(events=events))
+        backup = await site.operate(lambda node: node.backup(events=world.backups_have_events))
         lost = site.books.declare(Loss.CHANGES_SINCE_BACKUP, since)
         await disaster
         await site.operate(lambda node: node.restore(backup))
@@ -238,8 +245,7 @@ async def _restore_after(site: Site, disaster: Awaitable[None], *, events: bool)
 
 @event
 async def restore_in_place(world: World) -> None:
-    """Something has damaged the data, so it is taken back to a backup with events."""
-    await _restore_after(world.eu, asyncio.sleep(8.0), events=True)
+    await _restore_after(world, asyncio.sleep(8.0))
 
 
 @event
@@ -249,8 +255,9 @@ async def restore_into_new_cluster(world: World) -> None:
         async with world.eu.all_down("lost disk"):
             await asyncio.sleep(5.0)
         await world.eu.ready()
+        await asyncio.sleep(12.0)  # The operator fetches the backup.
 
-    await _restore_after(world.eu, lose_everything(), events=False)
+    await _restore_after(world, lose_everything())
 
 
 @event

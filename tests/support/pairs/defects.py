@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 
 import pytest
 
@@ -23,7 +22,7 @@ class Defect:
     needs: str
     """The circumstances without which it can't occur. `a|b c` means `c`, and either `a` or `b`."""
     symptoms: tuple[str, ...]
-    """Patterns for the problems that it can cause. The first is the one that `example` must have."""
+    """The problems that it can cause. The first is the one that `example` must have."""
     example: str
     """The circumstances of a case that shows the defect on every seed."""
 
@@ -31,10 +30,10 @@ class Defect:
         return all(set(each.split("|")) & set(circumstances) for each in self.needs.split())
 
     def explains(self, problem: Problem) -> bool:
-        return any(fnmatchcase(str(problem), each) for each in self.symptoms)
+        return problem.symptom in self.symptoms
 
     def is_shown_by(self, problems: Sequence[Problem]) -> bool:
-        return any(fnmatchcase(str(each), self.symptoms[0]) for each in problems)
+        return any(each.symptom == self.symptoms[0] for each in problems)
 
 
 def is_known(defects: Sequence[Defect], circumstances: Collection[str], problem: Problem) -> bool:

@@ -95,15 +95,18 @@ async def _wait_for_calm(
     first_ticks: dict[str, Sequence[str]] = {}
     async with AsyncExitStack() as processes:
         nodes: dict[str, microos.Node] = {}
+        records: dict[str, Records] = {}
 
         async def inspect(site: Site) -> list[Problem]:
-            if site.name not in nodes:
-                nodes[site.name] = await processes.enter_async_context(site.new_process())
+            for each in (*site.imports, site):
+                if each.name not in nodes:
+                    nodes[each.name] = await processes.enter_async_context(each.new_process())
+                records[each.name] = await read_records(nodes[each.name])
+            problems = [*_balance(site, records[site.name]), *_compare_logs(site, records)]
+            ticks = records[site.name]["ticks"]
+            if set(ticks) <= set(first_ticks.setdefault(site.name, ticks)):
+                problems.append(Problem(site.name, "schedule stopped", f"after {ticks[:1]}"))
             node = nodes[site.name]
-            records = await read_records(node)
-            problems = list(_balance(site, records))
-            if first_ticks.setdefault(site.name, records["ticks"]) == records["ticks"]:
-                problems.append(Problem(site.name, "schedule stopped", str(records["ticks"])))
             return problems + await _unfinished_work(site, node) + await _findings(site, node)
 
         while True:
@@ -142,9 +145,12 @@ async def read_records(node: microos.Node) -> Records:
     for name in ("payments", "parcels", "mails", "reminders", "copies"):
         bucket = node.kv.bucket(name, str, durable=True)
         records[name] = [key async for key, state in bucket.scan() if state == "done"]
-    records["ticks"] = [
-        tick async for _, tick in node.kv.bucket("office", str, durable=True).scan()
-    ]
+
+    # Retention removes older ticks, and each cluster does that in its own time.
+    ticks = await node.events.search("stock.taken", limit=1000, reverse=True)
+    for tick in ticks:
+        if tick.time > ticks[0].time - 3600.0:
+            records[f"ticks of {tick.cluster}" if tick.cluster else "ticks"].append(tick.value)
     return records
 
 
@@ -206,6 +212,14 @@ def _balance(site: Site, records: Records) -> Iterator[Problem]:
         for difference, ids in differences.items():
             if ids:
                 yield Problem(site.name, f"{difference} {name}", _examples(sorted(ids)))
+
+
+def _compare_logs(site: Site, records: Mapping[str, Records]) -> Iterator[Problem]:
+    """Check that the site has what its providers still have, whatever else they have lost."""
+    for provider in site.imports:
+        copies = records[site.name][f"ticks of {provider.name}"]
+        if skipped := sorted(set(records[provider.name]["ticks"]) - set(copies)):
+            yield Problem(site.name, "skipped events", _examples(skipped))
 
 
 async def _unfinished_work(site: Site, node: microos.Node) -> list[Problem]:

@@ -91,10 +91,13 @@ async def refund(order_id: str) -> None:
     await durable("payments").update(order_id, lambda _: "undone", initial="")
 
 
-@payment.check(every=2.0)
 async def provider_status() -> None:
     if not card_provider().is_healthy:
         raise ConnectionError("the card provider reports an incident")
+
+
+for service in SERVICES:
+    service.check(every=2.0)(provider_status)
 
 
 # The orders.
@@ -200,7 +203,7 @@ async def reward(order: Order) -> None:
 
 @orders.cron("*/10 * * * * *")
 async def take_stock(tick: datetime) -> None:
-    await durable("office").put("stock taken", tick.isoformat())
+    await microos.current_node().events.topic("stock.taken", str).publish(tick.isoformat())
 
 
 # The mails.

@@ -1,0 +1,67 @@
+"""The defects that the simulated pairs have found, and that haven't been fixed yet."""
+
+from __future__ import annotations
+
+from tests.support.pairs.defects import Defect
+
+# Whatever makes a site's own instances unusable for a moment sends their calls abroad.
+_FAILOVER = "peered " + "|".join([
+    *("deployment", "power_cut", "replaced_machine", "partition", "pause", "month_off"),
+    *("restore_in_place", "restore_into_new_cluster", "rotated_secret", "full_disk"),
+    *("failing_check", "slow_dependency", "spike"),
+])  # fmt: skip
+
+DEFECTS = (
+    Defect(
+        "failover splits a cart",
+        needs=_FAILOVER,
+        symptoms=("missing carts", "stray carts", "missing notes", "stray notes"),
+        example="peered failing_check",
+    ),
+    Defect(
+        "failover strands a charge",
+        needs=_FAILOVER,
+        symptoms=("stray payments", "missing payments"),
+        example="peered failing_check",
+    ),
+    Defect(
+        "calls that fail over share one identity",
+        needs=_FAILOVER,
+        symptoms=("saw another's data",),
+        example="peered failing_check",
+    ),
+    Defect(
+        "a rebuilt provider's events are skipped",
+        needs="peered restore_into_new_cluster",
+        symptoms=("skipped events",),
+        example="peered restore_into_new_cluster",
+    ),
+    Defect(
+        "a restored group waits for dead consumers",
+        needs="backups_with_events restore_in_place|restore_into_new_cluster",
+        symptoms=(
+            *("unhandled events", "doctor reports consumer_lag", "missing payments"),
+            *("missing parcels", "missing points", "missing mails", "missing reminders"),
+            "missing copies",
+        ),
+        example="backups_with_events restore_into_new_cluster",
+    ),
+    Defect(
+        "abandoned groups block new ones",
+        needs="old",
+        symptoms=("first use of events",),
+        example="old",
+    ),
+    Defect(
+        "an old cluster fails a process's first call",
+        needs="old",
+        symptoms=("first use of calls",),
+        example="old",
+    ),
+    Defect(
+        "a quiet log keeps expired events",
+        needs="month_off",
+        symptoms=("first use of retention",),
+        example="month_off",
+    ),
+)
