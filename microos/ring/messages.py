@@ -93,7 +93,7 @@ class ReplicaCode:
     FULL = 64
     """The receiver is out of memory and didn't store the entry."""
     TOO_OLD = 128
-    """The key has no entry and the written version is at or below the GC watermark, so the write
+    """The key is absent and the written version is at or below the GC watermark, so the write
     could resurrect a deleted value.
     """
     LATE = 256
@@ -300,7 +300,9 @@ class ReplicaResponse(RingResponse, frozen=True, array_like=True, tag=1, gc=Fals
     entry: _Entry | None = None
     """The current entry for a read or prepare, or the header of a newer entry for a write."""
     promised: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
-    """The newer ballot, if one caused the request to be rejected."""
+    """The newer ballot, if one caused the request to be rejected. For a `head_only` read, the
+    version that a guess has to exceed.
+    """
 
 
 class CompareDigestsResponse(RingResponse, frozen=True, array_like=True, tag=2):

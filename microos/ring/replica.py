@@ -20,10 +20,11 @@ A conditional write is rejected if the owner has promised a newer ballot or if t
 has changed. With versions serving as ballots, these rules implement leaderless per-key Paxos
 (Rystsov, "CASPaxos: Replicated State Machines without logs", arXiv:1802.07000).
 
-If a key has no entry, an owner rejects any write whose version is at or below the slot's GC
-watermark (`store.py`), because the write may predate a delete whose tombstone has been purged.
-Entries pulled from an in-sync replica are exempt from this check, because a tombstone is never
-purged until every owner has stored it.
+If a key is absent, an owner rejects any value whose version is at or below the slot's GC watermark
+(`store.py`), because the write may predate a delete whose tombstone has been purged. It does so
+even if the key has an older tombstone, which may itself have arrived after the purge. Entries
+pulled from an in-sync replica are exempt from this check, because a tombstone is never purged until
+every owner has stored it.
 """
 
 from __future__ import annotations
@@ -274,9 +275,12 @@ class Replica:
         if slot not in self.synced:
             code |= ReplicaCode.UNSYNCED
         entry = self.store.use(slot, request.name, now_ms)
-        if entry is not None:
-            entry = entry[:HEADER_SIZE] if request.head_only else to_wire(entry, now_ms)
-        return self._respond(code, now, entry)
+        if not request.head_only:
+            return self._respond(code, now, None if entry is None else to_wire(entry, now_ms))
+        # The sender may be checking a guess (`sole_owner.py`). The entry alone wouldn't tell it
+        # that the guess is below a purged tombstone or a promise.
+        header = None if entry is None else entry[:HEADER_SIZE]
+        return self._respond(code, now, header, self._highest_version(slot, request.name, entry))
 
     def _read_many(self, request: MultiReadRequest, now: float) -> MultiReadResponse:
         """Vote in a batch of reads, and send the full entries for the first few keys.
@@ -392,9 +396,10 @@ class Replica:
 
     def _highest_version(self, slot: int, name: bytes, stored: bytes | None) -> bytes:
         """Return the highest version that the key has had here, or that has been promised."""
-        # Without an entry, the key may have had a tombstone that has been purged.
-        version = self.store.gc_watermark(slot) if stored is None else version_of(stored)
-        return max(self._promised(slot, name), version)
+        # An absent key may have had a tombstone that has been purged.
+        is_absent = stored is None or is_tombstone(stored)
+        purged = self.store.gc_watermark(slot) if is_absent else NO_VERSION
+        return max(version_of(stored), purged, self._promised(slot, name))
 
     def write_entry(
         self,
@@ -434,7 +439,8 @@ class Replica:
             return WriteRejection(ReplicaCode.NEWER_VERSION, newer_header=stored[:HEADER_SIZE])
 
         # The key may be absent because it was deleted after this write, and its tombstone purged.
-        if stored is None and not is_pulled and self.is_too_old(slot, entry):
+        is_absent = stored is None or is_tombstone(stored)
+        if is_absent and not is_pulled and self.is_too_old(slot, entry):
             return WriteRejection(ReplicaCode.TOO_OLD)
 
         # A conditional entry's version is its ballot, and we have promised to reject older ones.

@@ -370,7 +370,8 @@ class SlotPull(SlotTransfer):
         replica = self.anti_entropy.replica
         if not replica.is_too_old(self.slot, entry):
             return False
-        if replica.store.get(self.slot, name, int(now * 1000.0)) is not None:
+        stored = replica.store.get(self.slot, name, int(now * 1000.0))
+        if stored is not None and not is_tombstone(stored):
             return False
         # A replica that doesn't vote yet can store the entry on condition that an in-sync source
         # confirms it before the fill ends.

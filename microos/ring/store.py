@@ -7,7 +7,7 @@ write that arrives late would resurrect the key.
 
 A tombstone can be purged once every owner of the slot has stored it. After the purge, the key is
 protected from resurrection by the slot's *GC watermark*, which is the highest version of any
-tombstone purged from that slot. If a key has no entry, `replica.py` rejects writes to it with a
+tombstone purged from that slot. If a key is absent, `replica.py` rejects writes to it with a
 version at or below the watermark, because they may predate a delete.
 
 When memory is low, *evictable* values are evicted in LRU order. Like an expired value, an evicted

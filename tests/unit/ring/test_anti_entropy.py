@@ -324,11 +324,13 @@ def test_fill_drops_nothing_if_a_source_has_equal_entries() -> None:
     assert len(harness.replica.store.names(slot, b"", 9)) == 3
 
 
-def pulled(code: int, *, watermark_rises: bool = False) -> list[bytes]:
-    """Return the names on node a after it has pulled an old and a recent entry from b."""
+def pulled(code: int, *, watermark_rises: bool = False, has_tombstone: bool = False) -> list[bytes]:
+    """Return the keys with values on node a after it has pulled an old and a recent entry from b."""
     harness = Harness("abc")
     slot = harness.slot("a", "b", "c", first=False)
     harness.replica.store.raise_gc_watermark(slot, harness.version(60.0))
+    if has_tombstone:
+        harness.replica.store.apply(slot, b"b\0old", tombstone(harness.version(80.0)))
     names = (b"b\0old", harness.version(70.0)), (b"b\0young", harness.version(1.0))
     harness.anti_entropy.pull_different(owner("b"), [slot])
     harness.respond(ListSlotResponse(code, 1000, 1, False, names, True), ListSlotRequest)
@@ -337,12 +339,17 @@ def pulled(code: int, *, watermark_rises: bool = False) -> list[bytes]:
     harness.respond(
         FetchKeysResponse(0, 1000, 1, tuple((n, value(v)) for n, v in names)), FetchKeysRequest
     )
-    return harness.replica.store.names(slot, b"", 9)
+    return harness.replica.store.scan(b"", b"", 9)
 
 
 def test_in_sync_replica_pulls_old_entries_only_from_an_in_sync_replica() -> None:
     assert pulled(ReplicaCode.OK) == [b"b\0old", b"b\0young"]
     assert pulled(ReplicaCode.UNSYNCED) == [b"b\0young"]
+
+
+def test_an_even_older_tombstone_lets_in_no_old_entry_from_an_unsynced_replica() -> None:
+    assert pulled(ReplicaCode.OK, has_tombstone=True) == [b"b\0old", b"b\0young"]
+    assert pulled(ReplicaCode.UNSYNCED, has_tombstone=True) == [b"b\0young"]
 
 
 def test_voting_replica_pulls_no_old_entry_from_an_unsynced_replica() -> None:

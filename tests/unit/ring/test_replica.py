@@ -419,6 +419,18 @@ def test_only_a_tombstone_of_the_same_version_is_purged() -> None:
     assert harness.read().entry == entry(6)
 
 
+def test_a_late_delete_does_not_let_in_a_value_that_a_purged_tombstone_has_deleted() -> None:
+    harness = ReplicaHarness()
+    harness.write(tombstone(ballot(5)))
+    harness.ask(PurgeTombstonesRequest, harness.slot, ((NAME, ballot(5)),))
+
+    harness.write(tombstone(ballot(3)))
+
+    assert harness.write(entry(4)).code == ReplicaCode.TOO_OLD
+    assert harness.prepare(4).code == ReplicaCode.REJECTED
+    assert harness.read().entry == tombstone(ballot(3))
+
+
 def test_older_value_is_rejected_after_a_purge() -> None:
     harness = ReplicaHarness()
     harness.write(tombstone(ballot(5)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from itertools import count
 
@@ -81,13 +82,16 @@ def test_a_client_whose_clock_is_far_behind_can_put_with_a_ttl() -> None:
     assert pair.stored == b"new"
 
 
-def test_a_guess_must_exceed_a_purged_tombstone() -> None:
-    pair = Pair()
-    owner = pair.owner
-    advance_clock(owner.core, 50)
+def delete_and_purge(owner: Harness) -> None:
     deleted = owner.done[owner.put(None)]
     assert isinstance(deleted, int)
     owner.core.replica.store.purge(owner.slot, [(NAME, deleted.to_bytes(VERSION_SIZE))])
+
+
+def test_a_guess_must_exceed_a_purged_tombstone() -> None:
+    pair = Pair()
+    advance_clock(pair.owner.core, 50)
+    delete_and_purge(pair.owner)
 
     pair.put()
 
@@ -143,6 +147,25 @@ def test_a_low_guess_whose_response_is_lost_is_never_acknowledged() -> None:
 
     assert isinstance(retry(pair, number), UncertainError)
     assert pair.stored == b"old"
+
+
+@pytest.mark.parametrize("data", [b"new", None], ids=["put", "delete"])
+@pytest.mark.parametrize(
+    "precede", [delete_and_purge, Harness.begin_update], ids=["purged tombstone", "promise"]
+)
+def test_a_lost_guess_is_checked_against_versions_that_have_no_entry(
+    precede: Callable[[Harness], object], data: bytes | None
+) -> None:
+    pair = Pair()
+    advance_clock(pair.owner.core, 50)
+    precede(pair.owner)
+
+    number = pair.put(data)
+    pair.exchange(is_lost=True)
+    pair.round_trips()
+
+    assert isinstance(pair.client.done[number], UncertainError)
+    assert pair.stored is None
 
 
 def test_a_put_that_has_timed_out_can_be_retried() -> None:
