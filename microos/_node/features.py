@@ -418,12 +418,12 @@ def _register_recorders(
         InventoryRecorder(kernel, discovery, inventory).register()
     if not settings.event.platform:
         return
-    if settings.client:
+    if event_parts.log is None:
         ClientEventSender(kernel).register()
     else:
         from microos.monitor._platform_events import PlatformEvents
 
-        PlatformEvents(kernel, event_parts.writer).register()
+        PlatformEvents(kernel, event_parts.writer, event_parts.log.state_machine).register()
 
 
 def _child_processes(

@@ -40,7 +40,8 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import health_of
 from microos.config._messages import DocumentChanged
 from microos.discovery._record import services_of
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import LimitError, MicroosError, UnavailableError
+from microos.event._log.state_machine import EventStateMachine
 from microos.event._writer import EventWriter
 from microos.gossip.members import GossipMember, MemberState
 from microos.monitor._own_events import (
@@ -84,10 +85,11 @@ class _PlatformEvent(msgspec.Struct, frozen=True):
 class PlatformEvents:
     """Observes changes in the cluster and publishes them as events."""
 
-    def __init__(self, kernel: Kernel, writer: EventWriter) -> None:
+    def __init__(self, kernel: Kernel, writer: EventWriter, log: EventStateMachine) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._writer = writer
+        self._log = log
         self._queue: deque[_PlatformEvent] = deque()
         self._changed = trio.Event()
         self._members: dict[NodeId, GossipMember] = {}
@@ -126,14 +128,22 @@ class PlatformEvents:
             if batch:
                 try:
                     await self._publish(batch, self._kernel.name, QUEUE_TTL)
-                except UnavailableError:  # For example, this node's disk has failed for a moment.
-                    self._queue.extendleft(reversed(batch))
+                except MicroosError as error:
+                    self._requeue(batch, error)
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
-                except MicroosError:
-                    self._kernel.runtime.counters["events.platform_lost"] += len(batch)
             else:
                 await self._changed.wait()
             await self._clock.sleep_until(self._clock.now() + BATCH_WINDOW)
+
+    def _requeue(self, batch: list[_PlatformEvent], error: MicroosError) -> None:
+        """Put a batch that has failed back at the front of the queue."""
+        # Even a rejection usually passes, as when the disks are nearly full for a moment, and the
+        # IDs make a retry safe. A topic that has reached its quota may stay there for days, though,
+        # and its events would keep failing the batches of all others.
+        full_topics = self._log.retention.quotas if isinstance(error, LimitError) else {}
+        kept = [event for event in batch if event.topic not in full_topics]
+        self._kernel.runtime.counters["events.platform_lost"] += len(batch) - len(kept)
+        self._queue.extendleft(reversed(kept))
 
     async def _publish(self, batch: list[_PlatformEvent], origin: str, timeout: float) -> None:
         records = [

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 import microos
 from microos._base.codec import encode
 from microos._kernel.consensus.ask_member.failover import ask_member
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.monitor._own_events import REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
@@ -129,5 +129,44 @@ def test_events_wait_while_their_node_rejects_writes(monkeypatch: pytest.MonkeyP
 
         [event] = await cluster[0].events.search("microos.member.joined")
         assert event.value["node"] == cluster[0].name
+
+    run_cluster(scenario, 1, settings=SETTINGS, platform_events=True, first=0)
+
+
+def test_events_wait_while_the_disk_is_nearly_full() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        disk = cluster.machines[0].memory_disk
+        photos = cluster[0].events.topic("photo.taken", bytes)
+        await photos.publish_many([bytes(40_000)] * 10)
+        await cluster.sleep(2.0)
+        disk.capacity = disk.used * 1.1
+        await cluster.sleep(15.0)
+        with pytest.raises(LimitError, match="disk is nearly full"):
+            await photos.publish(b"")
+
+        await cluster[0].config.set("limit", 5)
+        await cluster.sleep(5.0)
+        disk.capacity *= 10
+        await cluster.sleep(5.0)
+
+        [event] = await cluster[0].events.search("microos.config.changed")
+        assert event.value["name"] == "limit"
+
+    run_cluster(scenario, 1, settings=SETTINGS, platform_events=True, first=0)
+
+
+def test_a_topic_that_has_reached_its_quota_costs_no_other_events() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await form_cluster(cluster)
+        await cluster[0].events.retention(quotas={"microos.config.changed": 1})
+
+        # The node hasn't published that it has joined yet, so both events are in one batch.
+        await cluster[0].config.set("limit", 5)
+        assert await cluster[0].events.search("microos.**") == []
+        await cluster.sleep(5.0)
+
+        assert len(await cluster[0].events.search("microos.member.joined")) == 1
+        assert await cluster[0].events.search("microos.config.changed") == []
 
     run_cluster(scenario, 1, settings=SETTINGS, platform_events=True, first=0)
