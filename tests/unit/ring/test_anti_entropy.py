@@ -325,7 +325,7 @@ def test_fill_drops_nothing_if_a_source_has_equal_entries() -> None:
 
 
 def pulled(code: int, *, watermark_rises: bool = False, has_tombstone: bool = False) -> list[bytes]:
-    """Return the keys with values on node a after it has pulled an old and a recent entry from b."""
+    """Return the live keys on node a after it has pulled an old and a recent entry from b."""
     harness = Harness("abc")
     slot = harness.slot("a", "b", "c", first=False)
     harness.replica.store.raise_gc_watermark(slot, harness.version(60.0))
