@@ -91,3 +91,11 @@ def test_no_fault_is_planned_in_the_quiet_tail(seed: int) -> None:
 
     assert all(fault.at_ns < config.tail_ns + SECOND // 50 for fault in plan)
     assert config.end_ns - config.tail_ns >= TAIL_MIN
+
+
+@pytest.mark.slow
+def test_long_rollouts_occur_but_take_a_small_share_of_the_virtual_time(seed: int) -> None:
+    runs = [draw(each, 5, 20, "node")[0].seconds for each in range(seed, seed + 5000)]
+
+    long_runs = [seconds for seconds in runs if seconds > 300]
+    assert 0 < sum(long_runs) < sum(runs) / 7

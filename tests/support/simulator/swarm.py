@@ -60,6 +60,12 @@ OPERATED = 0.2
 ROLLOUTS = 0.4
 """Fraction of operator runs in which a rollout replaces every node."""
 
+LONG_ROLLOUTS = 0.1
+"""Fraction of rollouts in which the store takes up to three minutes to transfer, not seconds.
+
+Only these outlast the timeouts of a handover, but each costs as much CPU time as seven other runs.
+"""
+
 BALLAST_VALUE_BYTES = 32 * 1024
 ROLLOUT_TRANSFER_RATE = 64 * 1024
 """The minimum rate in bytes per second, at which a few megabytes take minutes to transfer."""
@@ -330,7 +336,8 @@ def draw(
     if layer == "node" and chance.random() < OPERATED:
         fault = Fault(SECOND, "operator", {"number": chance.randrange(1 << 30)})
         if chance.random() < ROLLOUTS:
-            move_ns = _log_uniform(chance, 3 * SECOND, 190 * SECOND)
+            shortest, longest = (12, 190) if chance.random() < LONG_ROLLOUTS else (3, 12)
+            move_ns = _log_uniform(chance, shortest * SECOND, longest * SECOND)
             return with_rollout(config, move_ns // SECOND), [Fault(SECOND, "rollout", fault.what)]
         return _operated(config), [fault, *release]
     if layer == "node" and nodes >= 3 and chance.random() < shutdowns:
