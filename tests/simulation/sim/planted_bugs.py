@@ -13,7 +13,8 @@ the quote is updated.
 
 Each planted bug remembers the seed that found it, so `--seed` doesn't affect these runs. Any code
 change can alter the course of a run, and the search then moves on to the following seeds. A stale
-seed therefore only costs time; the first command above prints the one to remember instead.
+seed therefore costs time, and the search gives up after `TRIES` seeds or `CPU_LIMIT` seconds. The
+first command above prints the seed to remember instead.
 """
 
 from __future__ import annotations
@@ -24,18 +25,26 @@ import importlib.abc
 import importlib.machinery
 import json
 import os
+import signal
 import subprocess
 import sys
-from collections.abc import Iterable, Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 ROOT = Path(__file__).parents[3]
 
 TRIES = 200
 """The most seeds that a search tries. It all but certainly finds a bug that one in 20 exposes."""
+
+CPU_LIMIT = 300
+"""Seconds of CPU time after which a search gives up, because 200 of the longer runs take an hour.
+
+Real time would be no measure, because these tests run at the lowest priority.
+"""
 
 RELEASE_KINDS = 7
 """The length of `swarm.RELEASES`, which can't be imported before the bug has been planted."""
@@ -246,7 +255,7 @@ PLANTED_BUGS = (
         replacement="            if False:\n",
         scenario="nodes",
         violates=("liveness sync.abandoned",),
-        seed=17,
+        seed=19,
     ),
     PlantedBug(
         name="owner-outlives-its-lease",
@@ -537,7 +546,7 @@ PLANTED_BUGS = (
         ),
         scenario="raced",
         violates=("linearizability kv.linearizable", "safety kv.no_effect"),
-        seed=14,
+        seed=17,
     ),
     PlantedBug(
         name="decides-alone-while-a-slot-moves",
@@ -1599,7 +1608,32 @@ def main() -> None:
         sys.meta_path.insert(0, Mutation(bug))
     numbers = bug.seeds if options.seed is None else (options.seed,)
     flags = [flag for flag, on in (("--sound", options.sound), ("--once", options.once)) if on]
-    print(json.dumps(run_seeds(bug, numbers, flags)))
+
+    # pytest redirects the standard error stream while it runs a test.
+    stderr = os.fdopen(os.dup(sys.stderr.fileno()), "w")
+    begun: list[int] = []
+
+    def give_up(*_: object) -> NoReturn:
+        print(
+            f"gave up on {bug.name} after {len(begun)} seeds from {numbers[0]} and "
+            f"{time.process_time():.0f} s of CPU time, in which {bug.scenario} didn't fail; either "
+            "it rarely reaches the bug now, or a checker misses it",
+            file=stderr,
+            flush=True,
+        )
+        os._exit(1)  # The run in progress would catch an exception, and report it as its failure.
+
+    def seeds() -> Iterator[int]:
+        for number in numbers:
+            begun.append(number)
+            yield number
+
+    signal.signal(signal.SIGPROF, give_up)
+    signal.setitimer(signal.ITIMER_PROF, CPU_LIMIT)
+    found = run_seeds(bug, seeds(), flags)
+    if not found["cause"] and options.seed is None and not options.sound:
+        give_up()
+    print(json.dumps(found))
 
 
 if __name__ == "__main__":

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import importlib.util
+import subprocess
+import sys
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
 
 from tests.simulation.sim.planted_bugs import (
+    CPU_LIMIT,
     PLANTED_BUGS,
     ROOT,
     PlantedBug,
@@ -55,6 +58,37 @@ def test_unmodified_code_passes_the_runs_that_find_planted_bugs(scenario: str, s
 def assert_unmodified_code_passes(bug: PlantedBug, number: int) -> None:
     sound = in_fresh_process(bug, "--sound", "--seed", str(number))
     assert sound["cause"] == "", sound
+
+
+SEARCH_FOR_A_HARMLESS_BUG = """
+from dataclasses import replace
+from tests.simulation.sim import planted_bugs
+
+bug = planted_bugs.PLANTED_BUGS[0]
+planted_bugs.BY_NAME["harmless"] = replace(
+    bug, name="harmless", replacement=bug.text, scenario={scenario!r}
+)
+planted_bugs.TRIES, planted_bugs.CPU_LIMIT = {tries}, {cpu_limit}
+planted_bugs.main()
+"""
+A_TEST = "tests/unit/ring/test_sole_owner.py::test_a_full_owner_rejects_writes"
+
+
+@pytest.mark.slow
+@pytest.mark.sim
+@pytest.mark.parametrize(
+    ("scenario", "tries", "cpu_limit"),
+    [("rollout", 10**6, 3), (A_TEST, 10**6, 3), (A_TEST, 2, CPU_LIMIT)],
+    ids=["in a simulation", "in a test", "out of seeds"],
+)
+def test_the_search_for_a_harmless_bug_gives_up(scenario: str, tries: int, cpu_limit: int) -> None:
+    script = SEARCH_FOR_A_HARMLESS_BUG.format(scenario=scenario, tries=tries, cpu_limit=cpu_limit)
+    command = [sys.executable, "-c", script, "harmless"]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 1
+    assert "gave up on harmless" in done.stderr
 
 
 @for_each_bug()
