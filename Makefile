@@ -11,6 +11,7 @@
 #   make lint                         checks formatting, lint (Python, JavaScript, CSS), prose, types and layers
 #   make fix                          formats the code and applies the linters' fixes
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulation runs; SEED replays one
+#   make sim MINUTES=60 [SEED=n]      as in the nightly run: new seeds, or those from SEED on, until the time is up
 #   make sim LAYER=node FAULT=operator SECONDS=60    only runs with this kind of fault, 60 s each
 #   make chaos [SECONDS=n SEED=n TOPOLOGY=embedded|dedicated]    real processes under faults; checks safety and liveness
 #   make soak [MINUTES=60 CORES=n]    the example shop under load and faults; finds lost work and leaks (LEAK=1 plants one)
@@ -173,7 +174,8 @@ upgrade-pins: $(BASE)
 sim: $(READY)
 	$(BIN)/python -m tests.simulation.sim $(if $(LAYER),--layer $(LAYER)) \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(SECONDS),--seconds $(SECONDS)) \
-		$(if $(SEED),--seed $(SEED),--seeds $(START):$(shell expr $(START) + $(or $(SEEDS),100)))
+		$(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
+		$(if $(MINUTES)$(SEED),,--seeds $(START):$(shell expr $(START) + $(or $(SEEDS),100)))
 
 chaos: $(READY)
 	-tests/support/servers/fetch nftables

@@ -70,6 +70,26 @@ jobs:
         if: failure()
         run: cat build/simulations.log
 
+  # The seeds count up from the run's ID, so rerunning the job doesn't get rid of one that fails.
+  sim:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make sim MINUTES=60 SEED="$SEED"
+      - name: Save the plans of the runs that failed
+        if: failure()
+        uses: actions/upload-artifact@v5
+        with:
+          name: sim-failures
+          path: sim-failures
+          overwrite: true
+
   # The tests that need only Python.
   macos:
     strategy:

@@ -115,6 +115,14 @@ def test_all_parts_run_every_night_and_before_a_release() -> None:
     assert "nightly" in release["publish"]["needs"]
 
 
+def test_a_seed_that_fails_in_an_hour_of_random_simulation_fails_the_nightly_run() -> None:
+    job = workflow("nightly.yml")["jobs"]["sim"]
+
+    # An `if` or a `continue-on-error` would let a release through.
+    assert {"run": 'make sim MINUTES=60 SEED="$SEED"'} in job["steps"]
+    assert job.keys() == {"runs-on", "timeout-minutes", "steps"}
+
+
 def test_the_readme_names_every_part_and_every_package() -> None:
     readme = (TESTS / "README.md").read_text(encoding="utf-8")
     table = readme.partition("| Part |")[2].partition("\n\n")[0]

@@ -2,6 +2,7 @@
 
     python -m tests.simulation.sim --seed N [--nodes N] [--seconds S] [--layer cores|node|streams]
     python -m tests.simulation.sim --seeds A:B [--fault KIND]    run many seeds, resumably
+    python -m tests.simulation.sim --minutes M [--seed N]        run new seeds, or those from N on
     python -m tests.simulation.sim --plan FILE          replay a failed run from its plan file
 
 The exit code identifies the kind of failure: 0 passed, 2 usage error, 10 safety,
@@ -12,10 +13,11 @@ itself.
 from __future__ import annotations
 
 import argparse
+import random
 import sys
 from pathlib import Path
 
-from tests.simulation.sim.seed_runner import run_seeds, size_of
+from tests.simulation.sim.seed_runner import run_for, run_seeds, size_of
 from tests.support.simulator.report import Verdict, load, run, run_seed
 
 SECONDS = 20
@@ -26,7 +28,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = _parser()
     options = parser.parse_args(arguments)
     if options.plan is not None:
-        for name in ("seed", "seeds", "nodes", "seconds", "layer"):
+        for name in ("seed", "seeds", "minutes", "nodes", "seconds", "layer"):
             if getattr(options, name) is not None:
                 parser.error(f"--{name} cannot be combined with --plan: the file sets it")
         try:
@@ -36,10 +38,15 @@ def main(arguments: list[str] | None = None) -> int:
         return _print_verdict(run(found.config, found.plan, printed=options.columns), options)
     seconds = options.seconds or SECONDS
     layer = options.layer or "node"
+    if options.minutes is not None:
+        if options.seeds is not None or options.fault is not None:
+            parser.error("--minutes cannot be combined with --seeds or --fault")
+        first_seed = random.randrange(1 << 40) if options.seed is None else options.seed
+        return run_for(options.minutes, first_seed, options.nodes, seconds, layer)
     if options.seeds is not None:
         return run_seeds(options.seeds, options.nodes, seconds, layer, options.fault)
     if options.seed is None:
-        parser.error("expected --seed, --seeds or --plan")
+        parser.error("expected --seed, --seeds, --minutes or --plan")
     nodes = options.nodes or size_of(options.seed)
     verdict = run_seed(options.seed, nodes, seconds, layer, printed=options.columns)
     return _print_verdict(verdict, options)
@@ -59,6 +66,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--seed", type=int, help="run this seed")
     parser.add_argument("--seeds", type=_range, metavar="A:B", help="run the seeds A to B-1")
+    parser.add_argument(
+        "--minutes", type=float, help="run seeds for this long, from --seed or a random one"
+    )
     parser.add_argument("--nodes", type=_positive, help="number of nodes (default: random, 3 to 7)")
     parser.add_argument("--seconds", type=_positive, help=f"virtual time (default {SECONDS})")
     parser.add_argument("--layer", choices=("cores", "node", "streams"), help="default: node")

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -218,12 +219,49 @@ def test_interrupted_seed_batch_resumes_where_it_stopped(
     assert "2 runs of 12 s: 0 failed" in output
 
 
+@pytest.mark.sim
+@pytest.mark.slow
+def test_timed_batch_fails_with_a_command_that_replays_the_failure(
+    seed: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(os, "cpu_count", lambda: 1)
+    break_durability(monkeypatch)
+
+    code = main(["--minutes", "0", "--seed", str(seed), "--layer", "cores", "--seconds", "16"])
+    failure, *_, command = capsys.readouterr().err.splitlines()
+    again = main(command.removeprefix("python -m tests.simulation.sim ").split())
+
+    assert code == again == 10
+    assert capsys.readouterr().err.splitlines()[0] == failure
+
+
+def test_timed_batch_tries_new_seeds_until_the_time_is_up_even_if_they_raise(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    seeds: list[int] = []
+
+    def take_a_minute(seed: int, *_: object) -> None:
+        seeds.append(seed)
+        raise KeyError("a bug in a checker")
+
+    monkeypatch.setattr(os, "cpu_count", lambda: 1)
+    monkeypatch.setattr(seed_runner, "run_seed", take_a_minute)
+    monkeypatch.setattr(seed_runner, "time", SimpleNamespace(monotonic=lambda: 60.0 * len(seeds)))
+
+    codes = [main(["--minutes", "3"]), main(["--minutes", "3"])]
+
+    assert codes == [16, 16]
+    assert len(set(seeds)) == len(seeds) == 6
+    assert f"--seed {seeds[-1]} " in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     "arguments",
     [
         [],
         ["--seeds", "9"],
         ["--seed", "1", "--nodes", "0"],
+        ["--minutes", "1", "--seeds", "0:9"],
         ["--plan", "absent.json"],
         ["--plan", "x.json", "--seed", "1"],
     ],

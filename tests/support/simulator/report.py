@@ -54,13 +54,13 @@ class Verdict(msgspec.Struct, kw_only=True):
         return 0 if self.failure is None else KINDS[self.failure.kind]
 
     def report(self) -> str:
-        """Describe the failure and how to reproduce it."""
+        """Describe the failure, and how to replay its plan file if it has one."""
         failure = self.failure
         assert failure is not None
-        replay = f"--plan {self.file}" if self.file else f"--seed {self.seed}"
+        replay = f"\npython -m tests.simulation.sim --plan {self.file}" if self.file else ""
         return (
             f"seed {self.seed}: {failure.kind} {failure.invariant} at {failure.at_ns / 1e9:.6f} s\n"
-            f"{failure.detail}\npython -m tests.simulation.sim {replay}"
+            f"{failure.detail}{replay}"
         )
 
 
