@@ -607,9 +607,12 @@ class StoreCore:
         # This deducts the time in transit from the TTLs in the request.
         received = self._transit.received(request, sender, now, timeout_ms)
         if received is None:
-            code = ReplicaCode.LATE if request.boot == self.me.boot else ReplicaCode.WRONG_BOOT
-            if isinstance(request, GuessedWriteRequest):
+            if request.boot != self.me.boot:
+                code = ReplicaCode.WRONG_BOOT
+            elif isinstance(request, GuessedWriteRequest):
                 code = ReplicaCode.REJECTED  # `LATE` would leave open whether it was stored.
+            else:
+                code = ReplicaCode.LATE
             return ReplicaResponse(code, self.ring.revision, self.stamp())
         handler = self._request_handlers.get(type(received))
         if handler is None:

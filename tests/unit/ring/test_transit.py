@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from microos._base.types import NodeId
 from microos.ring.entry import expiry_of, pack_entry, version_bytes
@@ -18,6 +19,7 @@ from microos.ring.messages import (
     MultiReadResponse,
     MultiWriteRequest,
     PaxosAccept,
+    ReplicaCode,
     ReplicaResponse,
 )
 from microos.ring.transit import TransitClock
@@ -107,6 +109,22 @@ def test_a_repair_or_transfer_stores_the_ttl_that_remains_on_arrival() -> None:
         ends.append(expiry_of(entry) / 1000.0 - harness.now)
 
     assert ends == pytest.approx([60.0, 30.0], abs=0.002)
+
+
+@pytest.mark.parametrize(
+    ("kind", "code"), [("write", ReplicaCode.LATE), ("guess", ReplicaCode.REJECTED)]
+)
+def test_a_late_request_for_another_process_is_told_so(kind: str, code: int) -> None:
+    core = Harness().core
+    late = replace(MESSAGES[kind](1, value(60)), sent=1)
+
+    responses = [
+        core.serve(replace(late, boot=boot), NodeId("b"), core.now, handle=1)
+        for boot in (core.me.boot, core.me.boot + 1)
+    ]
+
+    codes = [response.code for response in responses if response is not None]
+    assert codes == [code, ReplicaCode.WRONG_BOOT]
 
 
 def test_a_third_clock_that_is_slightly_ahead_is_not_mistaken_for_a_delay() -> None:
