@@ -32,6 +32,7 @@ from microos.errors import (
 )
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import Configuration, InitialCluster, SnapshotMark
+from microos.raft.quorum import majority
 
 if TYPE_CHECKING:
     from microos._kernel.consensus.member.group import MemberGroup
@@ -49,6 +50,9 @@ LEADERLESS_TIMEOUT = 5.0
 
 CONFIRM_TIMEOUT = 2.0
 """Seconds to wait for an epoch to be confirmed."""
+
+FOLLOWED_POLL_INTERVAL = 0.1
+"""Seconds between the checks whether the other voters have followed a restore."""
 
 _decode_cluster: Decoder[InitialCluster] = Decoder(InitialCluster)
 
@@ -193,7 +197,8 @@ class EpochMonitor:
 
         Raises:
             NoQuorumError: If a majority doesn't respond in time. Nothing has changed.
-            UncertainError: If the state was replaced, but this node didn't become ready in time.
+            UncertainError: If the state was replaced, but this node didn't become ready in time,
+                or too few voters followed it.
             RejectedError: If this node isn't a voter. Nothing has changed.
             RemoteProtocolError: If the chunks are invalid. Nothing has changed.
         """
@@ -203,6 +208,8 @@ class EpochMonitor:
         state_machines = group.state_machines
         # The other members only leave a healthy epoch if a voter announces the next (`follow`).
         self._require_voter(state_machines.configuration)
+        old_voters = state_machines.configuration.voters
+        old_cluster = InitialCluster(self._files.identity.cluster, self._files.identity.epoch)
 
         # There must be no `await` from here until `_end`, or the old epoch's group could apply
         # further entries to the replaced state.
@@ -225,6 +232,23 @@ class EpochMonitor:
             raise UncertainError(
                 f"the cluster state was replaced, but this node is {error}"
             ) from error
+
+        # The other voters take up to a second to notice the new epoch. Until enough of them have
+        # left the old one, it goes on acknowledging writes, all of which are lost. Our caller may
+        # well write next, through any node, so we only return once it has no majority left.
+        while True:
+            moved = {self._parts.local.node_id, *self._finder.in_later_epoch(old_cluster)}
+            behind = [node_id for node_id in old_voters if node_id not in moved]
+            if len(behind) < majority(len(old_voters)):
+                return
+            if self._clock.now() >= deadline:
+                names = names_of(self._parts.members.all())
+                voter_names = ", ".join(sorted(names.get(node_id, node_id) for node_id in behind))
+                raise UncertainError(
+                    f"the cluster state was replaced, but {voter_names} may still accept changes, "
+                    "which will be lost when they follow; check that they can reach this node"
+                )
+            await self._clock.sleep_until(min(deadline, self._clock.now() + FOLLOWED_POLL_INTERVAL))
 
     def _require_voter(self, configuration: Configuration) -> None:
         node_id = self._parts.local.node_id

@@ -13,6 +13,7 @@ from unittest.mock import patch
 from allpairspy import AllPairs
 
 import microos.testing
+from microos._base.exceptions import leaves_of
 from microos.db._backend import BUILTIN_BACKENDS
 from tests.simulation.pairs.circumstances import (
     EVENTS,
@@ -96,7 +97,7 @@ def run(
                 await _do_business(world, [name for name in EVENTS if name in case], seed)
                 problems.extend(await judge(sites, PATIENCE, is_known))
         except* OperatorError as errors:
-            problems.append(Problem("eu", "the operator is stuck", str(errors.exceptions[0])))
+            problems.append(Problem("eu", "the operator is stuck", str(leaves_of(errors)[0])))
 
     with ExitStack() as patches:
         backends = {"shared": "tests.support.shared_database:Connection"}

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from math import inf
+from operator import methodcaller
 from typing import Any
 
 import microos
@@ -65,6 +66,18 @@ def event(function: Circumstance) -> Circumstance:
 
 # Setups.
 
+
+@setup
+async def peered(world: World) -> None:
+    """Two regions run the shop, and each imports the other's services and shipments."""
+    eu, us = world.sites
+    world.clusters.set_round_trip("eu", "us", 0.08)
+    for importer, provider in ((eu, us), (us, eu)):
+        shared = {"services": ["cart", "payment"], "topics": ["order.shipped", "stock.taken"]}
+        await world.clusters.peer(importer.name, provider.name, **shared)
+        importer.imports.append(provider)
+
+
 OLD_LIMITS = {
     "microos._base.limits.EVENT_GROUPS_MAX": 8,
     "microos._base.limits.SERIES_MAX": 16,
@@ -79,55 +92,40 @@ OLD_SETTINGS = {"task": {"quota": 1024 * 1024, "remembered_ids": 20}}
 
 @setup
 async def old(world: World) -> None:
-    """Releases have come and gone, each with its own endpoints and groups, and so have scripts."""
+    """Releases and scripts have come and gone, and left their names in every table."""
     eu = world.eu
     for number in range(6):
-        bygone = microos.Service("orders", version=f"0.{number}")
-
-        @bygone.on("price.changed", group=f"prices-{number}", durable=True)
-        async def reprice(item: str) -> None:
-            pass
-
-        @bygone.task(name=f"report_{number}")
-        async def report() -> bytes:
-            return bytes(64 * 1024)
-
-        async def count() -> None:
-            pass
-
-        count.__name__ = f"count_{number}"
-        bygone.rpc(count)
-        async with eu.new_process(bygone):
-            await asyncio.sleep(1.0)
-            await eu.operate(lambda node: node.call(count))  # noqa: B023
-        if number == 5:
-            await asyncio.gather(*[site.pause(MONTH) for site in world.sites])
-            await eu.ready()
+        async with eu.new_process(_bygone_release(number)):
+            count = microos.remote(f"orders.count_{number}", returns=None)
+            await eu.operate(methodcaller("call", count))
+    await asyncio.gather(*[site.pause(MONTH) for site in world.sites])
+    await eu.ready()
 
     eu.books.declare(Loss.TASK_IDS, -inf)
-    reports = microos.Service("orders", version="0.9")
-    report = reports.task(_report)
-    async with eu.new_process(reports) as node:
-        for number in range(40):
-            await (await node.tasks.enqueue(report, id=f"report-{number}")).result()
-    for _ in range(20):
-        async with eu.new_process():
-            pass
+    for number in range(20):
+        async with eu.new_process(_bygone_release(0)) as node:
+            for copy in range(2):
+                report = microos.remote("orders.report", returns=bytes)
+                await (await node.tasks.enqueue(report, id=f"report-{number}-{copy}")).result()
 
 
-async def _report() -> bytes:
-    return bytes(64 * 1024)
+def _bygone_release(number: int) -> microos.Service:
+    service = microos.Service("orders", version=f"0.{number}")
 
+    @service.on("price.changed", group=f"prices-{number}", durable=True)
+    async def reprice(item: str) -> None:
+        pass
 
-@setup
-async def peered(world: World) -> None:
-    """Two regions run the shop, and each imports the other's services and shipments."""
-    eu, us = world.sites
-    world.clusters.set_round_trip("eu", "us", 0.08)
-    for importer, provider in ((eu, us), (us, eu)):
-        shared = {"services": ["cart", "payment"], "topics": ["order.shipped", "stock.taken"]}
-        await world.clusters.peer(importer.name, provider.name, **shared)
-        importer.imports.append(provider)
+    @service.task
+    async def report() -> bytes:
+        return bytes(64 * 1024)
+
+    async def count() -> None:
+        pass
+
+    count.__name__ = f"count_{number}"
+    service.rpc(count)
+    return service
 
 
 @setup
@@ -231,13 +229,14 @@ async def clock_step(world: World) -> None:
     eu.nodes.shift_wall_clock(number, -step)
 
 
-async def _restore_after(world: World, disaster: Awaitable[None]) -> None:
+async def _restore_after(world: World, disaster: Callable[[], Awaitable[None]]) -> None:
     site = world.eu
     async with site.runbook:
-        since = oldest_unfinished(site.books, await site.operate(read_records))
+        records = await site.retry(lambda: read_records(site.any_shop()))
+        since = oldest_unfinished(site.books, records)
         backup = await site.operate(lambda node: node.backup(events=world.backups_have_events))
         lost = site.books.declare(Loss.CHANGES_SINCE_BACKUP, since)
-        await disaster
+        await disaster()
         await site.operate(lambda node: node.restore(backup))
         await site.whole()
         lost.until = now()
@@ -245,7 +244,7 @@ async def _restore_after(world: World, disaster: Awaitable[None]) -> None:
 
 @event
 async def restore_in_place(world: World) -> None:
-    await _restore_after(world, asyncio.sleep(8.0))
+    await _restore_after(world, partial(asyncio.sleep, 8.0))
 
 
 @event
@@ -257,7 +256,7 @@ async def restore_into_new_cluster(world: World) -> None:
         await world.eu.ready()
         await asyncio.sleep(12.0)  # The operator fetches the backup.
 
-    await _restore_after(world, lose_everything())
+    await _restore_after(world, lose_everything)
 
 
 @event

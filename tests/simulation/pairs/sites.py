@@ -157,7 +157,7 @@ class Site:
 
     async def _send(self, user: str, endpoint: str, request_id: str) -> list[str]:
         """Do what the shop's gateway does, on a machine that the load balancer has picked."""
-        node = self._pick([each for each in self.machines if each.has_shop])
+        node = self.any_shop()
         handler = microos.remote(endpoint, returns=list[str])
         if user == GUEST:
             return await node.call(handler, request_id)
@@ -189,6 +189,9 @@ class Site:
 
     def any_member(self) -> microos.Node:
         return self._pick(self.members)
+
+    def any_shop(self) -> microos.Node:
+        return self._pick([each for each in self.machines if each.has_shop])
 
     def _pick(self, machines: Sequence[Machine]) -> microos.Node:
         nodes = [each.node for each in machines if each.node and each.node.statistics().ready]

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
+from contextlib import suppress
 
+import pytest
+import trio
+
+from microos import Node
 from microos._base.security.keyring import format_key
 from microos.auth._rejections import INTERVAL
 from microos.config._config import ConfigVersion
-from microos.errors import RejectedError, UncertainError
+from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.settings import Settings
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.unit.kernel.load import disturb
@@ -129,3 +133,46 @@ def test_a_cluster_with_a_secret_only_restores_a_backup_that_it_can_authenticate
         assert node.config.get("owner") == 1
 
     run_cluster(scenario, 3, first=0, settings=Settings.local(secret=SECRET))
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_no_write_is_lost_once_a_restore_has_returned(size: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == size, 60.0)
+        restorer = (cluster.leader() + 1) % size  # The others still have a leader without it.
+        await cluster[restorer].restore(await cluster[restorer].backup())
+
+        acknowledged: list[str] = []
+
+        async def write(node: Node) -> None:
+            with suppress(UnavailableError, UncertainError):
+                await node.config.set(node.name, True)
+                acknowledged.append(node.name)
+
+        async with trio.open_nursery() as nursery:
+            for node in cluster.nodes:
+                nursery.start_soon(write, node)
+
+        assert acknowledged
+        for name in acknowledged:
+            assert (await cluster[restorer].config.read_latest(name)).value, name
+
+    run_cluster(scenario, size, settings=Settings.local(raft={"voters": size}))
+
+
+def test_a_restore_that_the_other_voters_have_missed_is_uncertain() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 60.0)
+        backup = await cluster[0].backup()
+
+        async def cut_off_when_replaced() -> None:
+            await cluster.wait_until(lambda: len(cluster[0].statistics().voters) < 3, 5.0)
+            cluster.partition([0], [1, 2])
+
+        cluster.start_soon(cut_off_when_replaced)
+        with pytest.raises(UncertainError, match="n1, n2 may still accept changes"):
+            await cluster[0].restore(backup, timeout=10.0)
+
+    run_cluster(scenario, 3)
