@@ -1,0 +1,139 @@
+"""What a real site can run on, and what can happen to it.
+
+Only add here what the simulator can't bring about. An event happens while customers shop, perhaps
+during another one. If it loses something, it has to declare that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from math import inf
+from pathlib import Path
+
+from tests.support.pairs.books import VISITOR_PATIENCE, Loss, now
+from tests.support.pairs.judge import oldest_unfinished, read_records
+from tests.support.servers.caches import running_cache, running_redis_cluster
+from tests.support.servers.databases import Server, running
+from tests.support.servers.kafka import running_kafka
+from tests.system.pairs.sites import Site
+
+RECOVERY = 8.0
+"""Seconds after an event within which visitors have to be served again."""
+
+NONSENSE = {
+    ("embedded", "outage"): "there is no engine to fail",
+}
+"""The pairs that are never run, with the reason."""
+
+
+@dataclass
+class Engine:
+    variables: dict[str, str] = field(default_factory=dict)
+    """The settings that move data to it."""
+    servers: Sequence[Server] = ()
+    endpoints: Sequence[str] = ()
+    """Those that need it while a visitor waits, which a cached function doesn't."""
+    is_durable: bool = True
+
+
+def _all_buckets_on(*servers: Server) -> Engine:
+    return Engine({"MICROOS_KV__BACKEND": servers[0].url}, servers, ("cart.add", "cart.note"))
+
+
+def _memcached(stack: ExitStack) -> Engine:
+    """It can't hold the durable buckets."""
+    server = stack.enter_context(running_cache("memcached"))
+    variables = {"MICROOS_KV__BACKENDS": f"notes={server.url},*.fee_cents={server.url}"}
+    return Engine(variables, [server], ("cart.note",), is_durable=False)
+
+
+def _kafka(stack: ExitStack) -> Engine:
+    """No visitor waits for it, because an order's event goes through the outbox."""
+    server = stack.enter_context(running_kafka())
+    return Engine({"MICROOS_EVENT__BACKEND": server.url}, [server])
+
+
+ENGINES: dict[str, Callable[[ExitStack], Engine]] = {
+    "embedded": lambda _: Engine(),
+    "redis": lambda stack: _all_buckets_on(stack.enter_context(running_cache("redis"))),
+    "valkey": lambda stack: _all_buckets_on(stack.enter_context(running_cache("valkey"))),
+    "redis_cluster": lambda stack: _all_buckets_on(*stack.enter_context(running_redis_cluster())),
+    "memcached": _memcached,
+    "kafka": _kafka,
+}
+"""Each starts an engine, which stops when the stack is closed."""
+
+DATABASES: dict[str, Callable[[ExitStack, Path], str]] = {
+    "sqlite": lambda _, folder: f"sqlite:///{folder}/shop.db",
+    "postgresql": lambda stack, _: stack.enter_context(running("postgresql")).url,
+}
+"""Each returns the URL of a database for the orders and both outboxes."""
+
+Event = Callable[[Site, Engine], Awaitable[None]]
+
+EVENTS: dict[str, Event] = {}
+
+
+def event(function: Event) -> Event:
+    EVENTS[function.__name__] = function
+    return function
+
+
+@event
+async def reload(site: Site, engine: Engine) -> None:
+    """The next release is deployed, which no visitor should notice."""
+    # gunicorn stops the old workers first, so on a slow machine visitors give up on the new ones.
+    if site.startup_time > VISITOR_PATIENCE / 2:
+        site.books.declare(Loss.REQUESTS, now(), now() + 2 * site.startup_time)
+    site.install(release=2)
+    await site.reload()
+
+
+@event
+async def outage(site: Site, engine: Engine) -> None:
+    """The engine crashes, and comes back with what it has on disk."""
+    failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
+    if not engine.is_durable:
+        site.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
+    for server in engine.servers:
+        server.stop()
+    await asyncio.sleep(12.0)
+    async with site.reloading:  # However slowly new workers start, they meet the outage.
+        await asyncio.gather(*[asyncio.to_thread(server.start) for server in engine.servers])
+    failing.until = now() + RECOVERY
+
+
+@event
+async def restore(site: Site, engine: Engine) -> None:
+    """Something has damaged the data, so it is taken back to a backup with events."""
+    since = oldest_unfinished(site.books, await site.operate(read_records))
+    await site.command("backup", "--events", "backup")
+    lost = site.books.declare(Loss.CHANGES_SINCE_BACKUP, since)
+    await asyncio.sleep(4.0)
+    failing = site.books.declare(Loss.REQUESTS, now())
+    await site.command("restore", "backup", "--yes")
+    await site.ready()
+    lost.until, failing.until = now(), now() + RECOVERY
+    await site.start_newsletter()  # The runbook says to look after the tasks that were running.
+
+
+@event
+async def pause(site: Site, engine: Engine) -> None:
+    """The machine is suspended for longer than a lease, as by `docker pause` or for a snapshot."""
+    failing = site.books.declare(Loss.REQUESTS, now())
+    site.signal_all(signal.SIGSTOP)
+    await asyncio.sleep(18.0)
+    site.signal_all(signal.SIGCONT)
+    failing.until = now() + RECOVERY
+
+
+@event
+async def spike(site: Site, engine: Engine) -> None:
+    """A sale brings several times the visitors that the card provider can serve."""
+    failing = site.books.declare(Loss.REQUESTS, now())
+    await site.customers.arrive(30.0, 200, ["orders.place", *["payment.quote"] * 19])
+    failing.until = now() + RECOVERY

@@ -1,0 +1,30 @@
+"""The defects that the pairs on real processes have found, and that haven't been fixed yet.
+
+An example's events start in the order in which it lists them. Prefer a case of the covering array,
+which then takes no extra time.
+"""
+
+from __future__ import annotations
+
+from tests.support.pairs.defects import Defect
+
+DEFECTS = (
+    Defect(
+        "no worker starts during an engine's outage",
+        needs="outage reload",
+        symptoms=("workers don't start", "traceback", "visitors were turned away"),
+        example="uvicorn kafka sqlite outage reload",
+    ),
+    Defect(
+        "a paused machine interrupts its tasks",
+        needs="pause",
+        symptoms=("doctor reports failed_tasks",),
+        example="uvicorn embedded postgresql pause spike",
+    ),
+    Defect(
+        "a WSGI site serves nobody after a spike",
+        needs="gunicorn spike",
+        symptoms=("visitors were turned away",),
+        example="gunicorn memcached postgresql restore spike",
+    ),
+)
