@@ -330,7 +330,7 @@ class TaskInspector:
         table = self._state_machine.workers
         failing: dict[str, tuple[str, ...]] = {}
         for name in sorted(table.offers):
-            nodes = Placement(table, name, self._state_machine.uptime).failing_nodes()
+            nodes = Placement(table, name, self._store.uptime()).failing_nodes()
             if nodes and len(failing) < NAMES_MAX:
                 failing[name] = nodes
         return failing

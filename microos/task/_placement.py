@@ -57,6 +57,9 @@ TURNS_SKIPPED = 10
 LAST_RESORT_WINDOW = 60.0
 """Seconds for which `doctor` reports a task that only a worker of a bad rank would take."""
 
+FAILING_WINDOW = 60.0
+"""Seconds for which `doctor` reports a failing worker whose trial is due, if no task comes."""
+
 CREDIT_MAX = 8.0
 """The number of tasks that a group can be ahead or behind, which limits its burst to catch up."""
 
@@ -225,10 +228,15 @@ class Placement:
         return _best_ranked(self._understanding(Declines()))
 
     def failing_nodes(self) -> tuple[str, ...]:
-        """Return the names of the nodes that only get trial tasks."""
-        workers = self._workers.state.workers
-        sessions = sorted(self._failing(self._eligible()))
-        return tuple([workers[session].registration.node_name for session in sessions])
+        """Return the names of the nodes that only get trial tasks, and have had one lately."""
+        # Only a successful trial clears a worker. If the function's tasks stop coming after a brief
+        # overload, `doctor` would name a healthy worker until the next one, perhaps for days.
+        names = []
+        for session in sorted(self._failing(self._eligible())):
+            worker = self._workers.state.workers[session]
+            if self._now < worker.track_records[self._name].next_trial + FAILING_WINDOW:
+                names.append(worker.registration.node_name)
+        return tuple(names)
 
     def _is_worse(self, session: int) -> bool:
         others = self._eligible()

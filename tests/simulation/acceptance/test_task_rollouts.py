@@ -100,6 +100,18 @@ def test_a_broken_worker_does_not_devour_a_backlog_and_is_used_again_once_repair
     run(scenario, shop("1", faults, attempts=2), shop("2", faults, attempts=2))
 
 
+def test_a_worker_is_no_longer_reported_once_its_failures_are_long_past() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await burst(cluster, 40)
+        assert "failing_worker" in [each.check for each in await cluster[0].monitor.findings()]
+
+        await cluster.sleep(100.0)  # No task comes that could be its trial.
+
+        assert "failing_worker" not in [each.check for each in await cluster[0].monitor.findings()]
+
+    run(scenario, *[shop(version, {"2 raises"}, attempts=2) for version in "12"])
+
+
 def test_a_failure_that_retry_on_does_not_list_still_counts_against_its_worker() -> None:
     faults = {"2 raises"}
 
