@@ -71,7 +71,7 @@ class Site:
     imports: Sequence[judge.Site] = ()
 
     def __init__(self, folder: Path, server: str, variables: Mapping[str, str], seed: int) -> None:
-        self.folder = folder
+        self._folder = folder
         self.random = Random(seed)
         self.books = Books()
         self.customers = Customers(self.name, self.books, self._send, self.random)
@@ -90,6 +90,8 @@ class Site:
             "MICROOS_SECRET": SECRET,
             "PYTHONPATH": str(ROOT),
         }
+        # The judge recognizes the application's frames in a traceback by this folder's name.
+        self._code = folder / "pairs"
         self._log = folder / "log"
         self._servers: list[subprocess.Popen[bytes]] = []
         """Each start of the server, the current one last."""
@@ -104,8 +106,8 @@ class Site:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Start the site and sign up its users. Kill all of its processes in the end."""
-        shutil.copytree(Path(__file__).with_name("mysite"), self.folder / "mysite")
-        (self.folder / "gunicorn.conf.py").write_text("import microos.blocking\n")
+        shutil.copytree(Path(__file__).with_name("mysite"), self._code / "mysite")
+        (self._code / "gunicorn.conf.py").write_text("import microos.blocking\n")
         self.install(release=1)
         # The nodes of the judge and of the operator run in this process, and their logs count too.
         own_log = logging.FileHandler(self._log)
@@ -132,7 +134,7 @@ class Site:
         with self._log.open("ab") as log:
             server = subprocess.Popen(
                 [sys.executable, "-m", *self._command],
-                cwd=self.folder,
+                cwd=self._code,
                 env=os.environ | self._variables,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -231,7 +233,7 @@ class Site:
             result = await asyncio.to_thread(
                 subprocess.run,
                 [Path(sys.executable).with_name("microos"), *arguments],
-                cwd=self.folder,
+                cwd=self._code,
                 env=os.environ | self._variables,
                 capture_output=True,
                 text=True,
@@ -242,7 +244,7 @@ class Site:
         await self.retry(attempt)
 
     def _workers(self) -> set[int]:
-        processes = live_processes(self.folder / "data")
+        processes = live_processes(self._folder / "data")
         return {each.pid for each in processes if each.role == "worker" and each.node_id}
 
     async def _probe(self) -> httpx.Response:
@@ -263,7 +265,7 @@ class Site:
         await self.retry(check)
 
     def install(self, release: int) -> None:
-        (self.folder / "mysite/__init__.py").write_text(RELEASE.format(number=release))
+        (self._code / "mysite/__init__.py").write_text(RELEASE.format(number=release))
 
     async def reload(self) -> None:
         """Send SIGHUP, and wait until the workers have been replaced or the server has given up."""
@@ -296,25 +298,23 @@ class Site:
         """Start the long `def` task, in place of any earlier one, and wait until it runs."""
 
         async def start(node: microos.Node) -> None:
-            with suppress(microos.RejectedError):
+            with suppress(microos.RejectedError):  # There is none.
                 await node.tasks.get("newsletter").delete()
-            last_page = str(self.folder / "last page")
-            handle = await node.tasks.enqueue(newsletter, last_page, id="newsletter")
-            while (await handle.status()).state == "queued":
-                await asyncio.sleep(0.2)
+            await node.tasks.enqueue(newsletter, str(self._folder / "last page"), id="newsletter")
+            await self._wait_for_newsletter(node, "running", "failed")
 
         await self.operate(start)
 
     async def finish_newsletter(self) -> None:
-        async def wait(node: microos.Node) -> None:
-            while (await node.tasks.get("newsletter").status()).state not in (
-                "succeeded",
-                "failed",
-            ):
-                await asyncio.sleep(0.2)
+        (self._folder / "last page").touch()
+        await self.operate(lambda node: self._wait_for_newsletter(node, "succeeded", "failed"))
 
-        (self.folder / "last page").touch()
-        await self.operate(wait)
+    async def _wait_for_newsletter(self, node: microos.Node, *states: str) -> None:
+        async def check() -> None:
+            if (state := (await node.tasks.get("newsletter").status()).state) not in states:
+                raise microos.UnavailableError(f"the newsletter is {state}")
+
+        await self.retry(check)
 
     def note(self, text: str) -> None:
         """Add a line to the log, for whoever has to find out why a case has failed."""
