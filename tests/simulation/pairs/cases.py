@@ -67,7 +67,11 @@ def replay_command(case: Collection[str], seed: int) -> str:
 
 
 def run(
-    case: Collection[str], seed: int, is_known: Callable[[Problem], bool] = lambda _: False
+    case: Collection[str],
+    seed: int,
+    *,
+    patience: float = PATIENCE,
+    is_known: Callable[[Problem], bool] = lambda _: False,
 ) -> list[Problem]:
     """Return what the judge finds after some circumstances. The default is three machines."""
     if unknown := set(case) - {*TOPOLOGIES, *SETUPS, *EVENTS}:
@@ -95,7 +99,7 @@ def run(
                 world = World(clusters, sites)
                 await _set_up(world, case)
                 await _do_business(world, [name for name in EVENTS if name in case], seed)
-                problems.extend(await judge(sites, PATIENCE, is_known))
+                problems.extend(await judge(sites, patience, is_known))
         except* OperatorError as errors:
             problems.append(Problem("eu", "the operator is stuck", str(leaves_of(errors)[0])))
 

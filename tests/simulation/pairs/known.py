@@ -53,12 +53,6 @@ DEFECTS = (
         example="old",
     ),
     Defect(
-        "an old cluster fails a process's first call",
-        needs="old",
-        symptoms=("first use of calls",),
-        example="old",
-    ),
-    Defect(
         "a quiet log keeps expired events",
         needs="month_off",
         symptoms=("first use of retention",),

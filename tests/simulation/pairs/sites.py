@@ -256,12 +256,13 @@ class Site:
     @asynccontextmanager
     async def all_down(self, way: Way) -> AsyncIterator[None]:
         """Take all machines down at the same moment."""
-        if len(self.members) > 1 or way != "stop":
-            self.books.declare(Loss.IN_MEMORY_KEYS, -inf, now() + 60.0)
         async with AsyncExitStack() as holds:
             await asyncio.gather(
                 *[holds.enter_async_context(each.held_down(way)) for each in self.machines]
             )
+            # Only a cluster's sole member saves its keys, and only if it stops gracefully.
+            if len(self.members) > 1 or way != "stop":
+                self.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
             yield
 
     @asynccontextmanager

@@ -268,20 +268,30 @@ def _check_responses(site: Site) -> Iterator[Problem]:
 
 
 async def _try_every_feature(site: Site) -> list[Problem]:
-    """Start a process with a service that the cluster has never seen, and use each feature once."""
+    """Use each feature once, from a script and from a service that the cluster has never seen."""
     newcomer = _Newcomer()
     problems = []
-    try:
-        async with site.new_process(newcomer.service) as node:
-            for feature, use in newcomer.features().items():
+
+    async def try_out(uses: Sequence[_Use], *services: microos.Service) -> None:
+        async with site.new_process(*services) as node:
+            for use in uses:
                 try:
                     async with asyncio.timeout(newcomer.TIMEOUT):
                         await use(node)
                 except (microos.MicroosError, TimeoutError, AssertionError) as error:
+                    feature = use.__name__.removeprefix("use_")
                     problems.append(Problem(site.name, f"first use of {feature}", repr(error)))
+
+    try:
+        # A script is ready sooner than a service, so it has had less time to learn about others.
+        await try_out([newcomer.use_calls])
+        await try_out(newcomer.uses(), newcomer.service)
     except microos.MicroosError as error:
         problems.append(Problem(site.name, "no process can start", repr(error)))
     return problems
+
+
+_Use = Callable[[microos.Node], Awaitable[None]]
 
 
 class _Newcomer:
@@ -304,9 +314,8 @@ class _Newcomer:
 
         self._task = double
 
-    def features(self) -> dict[str, Callable[[microos.Node], Awaitable[None]]]:
-        names = [name for name in vars(_Newcomer) if name.startswith("use_")]
-        return {name.removeprefix("use_"): getattr(self, name) for name in names}
+    def uses(self) -> list[_Use]:
+        return [getattr(self, name) for name in vars(_Newcomer) if name.startswith("use_")]
 
     async def use_calls(self, node: microos.Node) -> None:
         await node.call(shop.quote, "newcomer")
