@@ -951,15 +951,18 @@ class RpcConnection:
 
         This is slow, because it decodes every buffered frame.
         """
-
-        def stays(packed: bytes) -> bool:
+        kept = []
+        for packed in self._frames:
             frame = decode_frame(packed)
-            if isinstance(frame, CallFrame) or (isinstance(frame, ChunkFrame) and frame.of_call):
-                return frame.id not in ids
-            return True
-
-        self._sent_tokens.clear()  # A discarded frame may have carried an access token.
-        self._frames = list(filter(stays, self._frames))
+            if isinstance(frame, ChunkFrame) and frame.of_call and frame.id in ids:
+                continue
+            if not (isinstance(frame, CallFrame) and frame.id in ids):
+                kept.append(packed)
+            elif frame.token and frame.size == NOT_CHUNKED:
+                # Later frames may refer to this one's access token, and their calls would fail
+                # without it. Given no time, the callee caches the token but rejects the call.
+                kept.append(encode(replace(frame, budget_ms=0, body=b"")))
+        self._frames = kept
 
     def check(self) -> None:
         """Assert all invariants."""

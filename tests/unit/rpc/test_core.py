@@ -714,6 +714,19 @@ def test_a_callee_that_has_lost_a_token_gets_it_with_the_next_call() -> None:
     assert incoming(call()).token == "token"
 
 
+def test_a_token_outlives_the_call_that_expired_before_it_was_sent() -> None:
+    pair = Pair()
+    expired = pair.a.core.call("s.f", b"", deadline=100.01, now=100.0, token="token")
+    patient = pair.a.core.call("s.f", b"", deadline=101.0, now=100.0, token="token")
+
+    failure = failed(pair.wake(pair.a, 100.02))
+    call = incoming(pair.deliver_to_b())
+
+    assert (failure.id, type(failure.error)) == (expired, UnavailableError)
+    assert (call.id, call.token) == (patient, "token")
+    assert pair.deliver_to_a() == []
+
+
 def test_a_token_is_sent_again_if_its_frame_could_not_be_sent() -> None:
     pair = Pair()
     pair.a.core.call("s.f", b"", deadline=101.0, now=100.0, token="token")

@@ -248,7 +248,7 @@ def test_each_call_ends_once_with_its_response_or_an_accurate_error(
 
     for number in range(200):
         # Some endings are rare, so go on until the walks have reached all of them.
-        if number >= 10 and len(seen) >= len(endings):
+        if number >= 10 and seen.keys() >= set(endings):
             break
         walk = Walk(current_seed() + number)
         for _ in range(400):
