@@ -146,15 +146,15 @@ class Simulation:
     def pause(self, process: Process, seconds: float) -> None:
         """Pause a process for `seconds`, like SIGSTOP and SIGCONT."""
         process.paused = True
+        self._schedule(self.now + seconds, lambda: self.resume(process))
 
-        def resume() -> None:
-            process.paused = False
-            inbox, process.inbox = process.inbox, []
-            for deliver in inbox:
-                deliver()
-            self._after_step(process)
-
-        self._schedule(self.now + seconds, resume)
+    def resume(self, process: Process) -> None:
+        """Let a paused process continue, with the messages that have arrived in the meantime."""
+        process.paused = False
+        inbox, process.inbox = process.inbox, []
+        for deliver in inbox:
+            deliver()
+        self._after_step(process)
 
     def split(self, *groups: Iterable[Process]) -> None:
         """Partition the network into groups. Processes in no group belong to the first."""

@@ -242,7 +242,11 @@ def test_paused_node_refutes_and_accuses_no_other_node() -> None:
     sim.run(5.0)
     paused = sim.running[2]
 
-    sim.pause(paused, 2.5)
+    # Each node probes the others in random order, so a short pause may go unnoticed.
+    paused.paused = True
+    sim.run(2.5)
+    sim.run_until(lambda: bool(sim.diagnostics(diagnostics.MemberSuspected)), 12.0)
+    sim.resume(paused)
     sim.run(12.0)
 
     accusers = {diagnostic.by for diagnostic in sim.diagnostics(diagnostics.MemberSuspected)}
