@@ -113,7 +113,9 @@ def test_bogus_messages_from_a_learner_or_a_stranger_break_no_invariant(
 ) -> None:
     """The network checks the invariants of the group after each step.
 
-    The learner sends no snapshots: a member without a leader has to accept one from any node.
+    A member without a leader has to accept entries and snapshots from the learner, which may have
+    been promoted and elected without its knowledge. Forged ones can then replace committed entries
+    (see "Faulty members" in `docs/operations/security.md`), so only the other members get any.
     """
     rng = random.Random(seed)
     network = Network("abc", "x")
@@ -126,7 +128,8 @@ def test_bogus_messages_from_a_learner_or_a_stranger_break_no_invariant(
             message = stranger.message(member.core)
             if message is None or isinstance(message, ProposeRequest):
                 continue
-            if sender == "x" and isinstance(message, InstallSnapshot):
+            has_leader = member.core.has_active_leader(network.now) and member.core.leader != "x"
+            if not has_leader and isinstance(message, AppendRequest | InstallSnapshot):
                 continue
             member.core.receive(message, NodeId(sender), network.now)
             network.turn(member)
@@ -172,8 +175,9 @@ def test_a_flood_of_rising_terms_does_not_isolate_one_member_from_the_others() -
     assert all(network[name].state_machine == [b"honest"] for name in "abc")
 
 
-def test_a_stranger_cannot_replace_a_leader() -> None:
-    network = Network("abc")
+@pytest.mark.parametrize("sender", ["x", "z"])
+def test_a_learner_or_a_stranger_cannot_replace_a_leader(sender: str) -> None:
+    network = Network("abc", "x")
     network.elect("a")
     term = network["a"].core.term
     for name in "abc":
@@ -181,7 +185,7 @@ def test_a_stranger_cannot_replace_a_leader() -> None:
         last = member.core.log.last_index
         entry = RaftEntry(Term(term + 1), Index(last + 1), 0, EntryKind.EMPTY, b"")
         append = AppendRequest(Term(term + 1), last, term, Index(last + 1), (entry,))
-        member.core.receive(append, NodeId("z"), network.now)
+        member.core.receive(append, NodeId(sender), network.now)
         network.turn(member)
     network.advance(3 * E)
     assert network.leader is network["a"]
