@@ -256,7 +256,7 @@ def measure_client() -> Table:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         for number in (3, 4):
-            cluster.start(number, client=True, data_dir=None)
+            cluster.start(number, client=True)
         table.update(await measure_all(cluster, meter, caller=3))
 
     cluster.run(scenario)
@@ -321,7 +321,7 @@ def test_consuming_a_backlog_stays_within_its_budget() -> None:
         topic = cluster[0].events.topic("orders", int)
         for first in range(0, BACKLOG, 1000):
             await topic.publish_many(range(first, first + 1000), keys=[*map(str, range(1000))])
-        cluster.start(3, client=True, data_dir=None)
+        cluster.start(3, client=True)
         while not handled:
             await cluster.sleep(0.001)
         trio.lowlevel.add_instrument(meter)

@@ -211,7 +211,7 @@ def test_the_evidence_against_a_canary_outlives_its_callers_and_the_leader() -> 
     async def scenario(cluster: Cluster) -> None:
         await cluster[0].routes.split("prices", {"2": 0.25})
         for _ in range(6):
-            await cluster.open(4, client=True, data_dir=None)
+            await cluster.open(4, client=True)
             await cluster.sleep(2.0)
             await served(cluster[4], "raises", 12)
             await cluster.sleep(2.0)

@@ -30,7 +30,7 @@ async def start_node(cluster: Cluster, role: str) -> int:
     if role == "follower":
         number = (cluster.leader() + 1) % 3
     else:
-        cluster.start(number, **({"client": True, "data_dir": None} if role == "client" else {}))
+        cluster.start(number, **({"client": True} if role == "client" else {}))
         await cluster.machines[number].opened.wait()
     await cluster.wait_until(lambda: cluster[number].statistics().role == role, 30.0)
     await cluster[number].wait_ready(30.0)

@@ -158,7 +158,7 @@ def test_a_client_with_seeds_of_two_clusters_belongs_to_one_and_mixes_none() -> 
             await machine.opened.wait()
         for pair in pairs:
             await cluster[pair[0]].wait_ready(30.0)
-        cluster.start(4, client=True, bootstrap="join", data_dir=None, seeds=tuple(addresses[:4]))
+        cluster.start(4, client=True, seeds=tuple(addresses[:4]))
         await cluster.machines[4].opened.wait()
         await cluster[4].wait_ready(30.0)
         await cluster.sleep(10.0)
@@ -240,7 +240,7 @@ def test_clients_follow_members_and_no_other_clients() -> None:
 
 def test_a_client_never_bootstraps_and_reports_what_it_is_waiting_for() -> None:
     async def scenario(cluster: Cluster) -> None:
-        cluster.start(0, client=True, bootstrap="join", data_dir=None)
+        cluster.start(0, client=True)
         await cluster.machines[0].opened.wait()
 
         with pytest.raises(microos.NoQuorumError, match="connection timed out; waiting to join"):

@@ -78,8 +78,7 @@ def test_a_node_uses_two_databases_that_others_serve() -> None:
             assert record is not None
             assert (record.value, record.expires) == (Order("ann", 14), None)
             assert record.created == version / 1e6
-            # Two nodes serve `bar`, and their clocks differ by a second.
-            assert record.updated == pytest.approx(record.created + 2.0, abs=1.5)
+            assert record.updated == pytest.approx(record.created + 2.0, abs=0.5)
             await orders.put("o-2", Order("bob", 5), ttl=100.0)
             found = await orders.search(total__gte=5, order_by="total", limit=1)
             assert [each.value.customer for each in found] == ["bob"]

@@ -124,7 +124,7 @@ def test_a_recycled_worker_takes_no_events_while_it_starts(fault: str) -> None:
             orders.critical.add(1)
         else:
             await cluster[0].routes.split("orders", {"1": 0.0})
-        cluster.start(1, client=True, data_dir=None)
+        cluster.start(1, client=True)
         for _ in range(15):
             assert await orders.place(cluster, 10) == {0: 10}
         assert len((await cluster[0].events.groups())[0].consumers) == 2
@@ -231,7 +231,7 @@ def test_a_handover_keeps_the_backoff_unless_an_operator_has_ended_it() -> None:
         await cluster.stop(1)
         await events.retry_one("orders", (await events.failing("orders"))[0].id)
         orders.broken.clear()
-        await cluster.open(1, client=True, data_dir=None)
+        await cluster.open(1, client=True)
         await cluster.sleep(4.0)
         assert orders.events == {1: 1}
         await cluster.wait_until(lambda: orders.events == {1: 2}, 13.0)
@@ -247,7 +247,7 @@ def test_failures_that_a_consumer_has_only_inherited_do_not_eject_it() -> None:
         await cluster.stop(1)
         await cluster[0].events.topic("placed", int).publish_many(list(range(30)))
         await cluster.sleep(0.5)
-        await cluster.open(1, client=True, data_dir=None)
+        await cluster.open(1, client=True)
         await cluster.sleep(10.0)
         (group,) = await cluster[0].events.groups()
         assert group.ejected == (cluster[0].name,)
@@ -257,7 +257,7 @@ def test_failures_that_a_consumer_has_only_inherited_do_not_eject_it() -> None:
 
 async def recycle(cluster: Cluster) -> None:
     await cluster.stop(1)
-    await cluster.open(1, client=True, data_dir=None)
+    await cluster.open(1, client=True)
     await cluster.sleep(2.0)
 
 

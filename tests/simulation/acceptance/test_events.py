@@ -374,7 +374,7 @@ def test_failing_event_is_retried_with_backoff_and_then_dead_lettered() -> None:
 @pytest.mark.system
 def test_age_and_size_retention_hold_for_an_hour() -> None:
     settings = tune(
-        SETTINGS,
+        SETTINGS.replace(raft={"dead_after": 80.0}, sync={"ttl": 16.0}),
         raft={"snapshot_after_entries": 50, "election_timeout_max": 8.0, "heartbeat_interval": 1.0},
     )
 

@@ -8,17 +8,12 @@ import pytest
 import microos
 from microos import testing
 from microos.errors import NoQuorumError, UnauthorizedError, UnavailableError
-from microos.settings import RingSettings, Settings
+from microos.settings import Settings
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
 
-CLIENT: dict[str, Any] = {
-    "client": True,
-    "bootstrap": "join",
-    "data_dir": None,
-    "ring": RingSettings(participate=False),
-}
+CLIENT: dict[str, Any] = {"client": True}
 QUOTE = microos.remote("rate.quote", returns=int)
 
 

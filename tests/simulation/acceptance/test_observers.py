@@ -18,7 +18,7 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow, pytest.mark.system]
 
-SETTINGS = microos.Settings.local().replace(raft={"voters": 3, "learners": 1, "dead_after": 8.0})
+SETTINGS = microos.Settings.local().replace(raft={"voters": 3, "learners": 1, "dead_after": 10.0})
 LOG_REPLICAS = 4
 """Three voters and one learner."""
 

@@ -27,9 +27,7 @@ async def keep_publishing(cluster: Cluster, number: int, seconds: int) -> None:
 
 async def problems(cluster: Cluster, number: int) -> dict[str, str]:
     findings = await cluster[number].monitor.findings(test_network=True, timeout=3.0)
-    found = {each.check: each.problem for each in findings if each.level != "info"}
-    found.pop("clock_skew", None)  # The simulator skews all clocks.
-    return found
+    return {each.check: each.problem for each in findings if each.level != "info"}
 
 
 def test_events_are_only_rejected_while_a_majority_is_low_on_space() -> None:

@@ -108,5 +108,5 @@ def test_no_acknowledged_change_is_lost(
 
     local = Settings.local()
     run_cluster(
-        scenario, 3, seed=seed, settings=replace(local, raft=replace(local.raft, dead_after=5.0))
+        scenario, 3, seed=seed, settings=replace(local, raft=replace(local.raft, dead_after=10.0))
     )

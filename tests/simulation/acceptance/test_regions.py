@@ -180,7 +180,7 @@ def test_a_region_rejoins_after_its_nodes_were_replaced_and_forgotten(seed: int)
                 await cluster.sleep(1.0)
 
         for number in servers:
-            cluster.start(number, client=True, data_dir=None)
+            cluster.start(number, client=True)
         await ready(cluster)
         await cluster.wait_until(lambda: has_voters(1, 2, 2), 60.0)
         island = cluster.regions()[region_of(zones[cluster.leader()])]
@@ -235,7 +235,7 @@ def test_clients_write_without_a_detour_through_another_region(seed: int) -> Non
 
         await ready(cluster)
         for client in clients:
-            cluster.start(client, client=True, data_dir=None)
+            cluster.start(client, client=True)
         await ready(cluster)
         assert [cluster.followed(client) for client in clients] == [0, 1, 2]
         await check_latency()

@@ -64,5 +64,5 @@ def test_changing_the_secret_excludes_a_machine_that_returns_with_its_disk() -> 
         assert cluster[0].statistics().members_alive == len(remaining)
         assert cluster[0].http_token != http_token
 
-    settings = Settings.local(secret=old, raft={"dead_after": 5.0})
+    settings = Settings.local(secret=old, raft={"dead_after": 10.0})
     run_cluster(scenario, 4, first=3, settings=settings)

@@ -11,9 +11,7 @@ from microos.service import Service
 from tests.support.log_events import logged_fields
 from tests.support.scenarios.joining import is_ready
 from tests.support.scenarios.slow_links import (
-    NO_REPLICAS,
     RATE,
-    ROLES,
     SETTINGS,
     count_bytes,
     is_current,
@@ -27,7 +25,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 def test_an_entry_that_takes_longer_than_every_timeout_is_streamed_once() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        cluster.start(1, ring=NO_REPLICAS, **ROLES["client"])
+        cluster.start(1, client=True)
         await cluster.wait_until(lambda: is_ready(cluster, 1), 10.0)
         cluster.throttle(1, RATE // 2)
         sizes = count_bytes(cluster, 1)
@@ -81,7 +79,7 @@ def test_a_large_catalog_is_fetched_once() -> None:
         catalog = sum(len(member.record) for member in cluster[0].members())
         cluster.throttle(5, catalog // 15)
         sizes = count_bytes(cluster, 5)
-        cluster.start(5, ring=NO_REPLICAS, **ROLES["client"])
+        cluster.start(5, client=True)
         await cluster.machines[5].opened.wait()
 
         client = cluster[5]

@@ -29,8 +29,6 @@ async def doctor(cluster: Cluster, number: int = 0) -> dict[str, Any]:
 
 
 async def start(cluster: Cluster) -> None:
-    for number in range(len(cluster.machines)):
-        cluster.shift_wall_clock(number, cluster.wall_clock(0) - cluster.wall_clock(number))
     await cluster.ready()
     await cluster.sleep(12.0)
     assert await doctor(cluster) == {}

@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from microos import Service, UnavailableError, UncertainError
 from tests.support.scenarios.joining import is_ready
@@ -29,7 +28,7 @@ def test_no_call_crosses_the_departure_of_an_idle_instance() -> None:
     async def price() -> None: ...
 
     async def start_client(cluster: Cluster, number: int) -> None:
-        cluster.start(number, client=True, ring=replace(cluster.settings.ring, participate=False))
+        cluster.start(number, client=True)
         await cluster.wait_until(partial(is_ready, cluster, number), 10.0)
         await cluster.sleep(0.3)
 
@@ -75,9 +74,8 @@ def test_no_call_crosses_the_departure_of_an_instance_with_many_callers() -> Non
             await cluster[number].call(price, timeout=0.2)
 
     async def scenario(cluster: Cluster) -> None:
-        ring = replace(cluster.settings.ring, participate=False)
         for number in (INSTANCE, *callers):
-            cluster.start(number, client=True, ring=ring)
+            cluster.start(number, client=True)
         for number in (INSTANCE, *callers):
             await cluster.wait_until(partial(is_ready, cluster, number), 10.0)
         await cluster.sleep(2.0)

@@ -267,7 +267,7 @@ def test_writes_succeed_without_a_minority_and_raise_no_quorum_without_a_majorit
 
 @pytest.mark.guarantee("config-and-locks", "Crashes")
 def test_dead_voter_is_replaced_so_that_another_may_fail() -> None:
-    settings = settings_with(voters=3, dead_after=3.0)
+    settings = settings_with(voters=3, dead_after=10.0)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

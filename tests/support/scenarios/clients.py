@@ -8,8 +8,7 @@ from tests.support.simulator.scenario import Cluster
 
 async def start_client(cluster: Cluster, number: int) -> microos.Node:
     machine = cluster.machines[number]
-    ring = cluster.settings.replace(ring={"participate": False}).ring
-    cluster.start(number, client=True, bootstrap="join", data_dir=None, ring=ring)
+    cluster.start(number, client=True)
     await machine.opened.wait()
     await cluster[number].wait_ready(10.0)
     return cluster[number]

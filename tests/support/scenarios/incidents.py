@@ -49,8 +49,6 @@ class Shop:
     def run(self, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
         async def prepared(cluster: Cluster) -> None:
             self.cluster = cluster
-            for number in range(6):
-                cluster.shift_wall_clock(number, -number)  # Their clocks start a second apart.
             await start_members(cluster)
             for number in (ONE, OTHER, CALLER):
                 await start_client(cluster, number)

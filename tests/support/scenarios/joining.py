@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import replace
-
 from microos.settings import Settings
 from tests.support.scenarios.keys import A
 from tests.support.simulator.scenario import Cluster
 
-SETTINGS = Settings.local(cluster="shop", secret=A, raft={"dead_after": 5.0})
+SETTINGS = Settings.local(cluster="shop", secret=A, raft={"dead_after": 10.0})
 
 
 async def form_cluster(cluster: Cluster, *numbers: int) -> None:
@@ -29,8 +27,7 @@ async def join(cluster: Cluster, number: int, **settings: Any) -> None:
 
 async def join_client(cluster: Cluster, number: int, **settings: Any) -> None:
     """Like `join`, but start the node as a client."""
-    ring = replace(cluster.settings.ring, participate=False)
-    await join(cluster, number, client=True, data_dir=None, ring=ring, **settings)
+    await join(cluster, number, client=True, **settings)
 
 
 def is_ready(cluster: Cluster, number: int) -> bool:

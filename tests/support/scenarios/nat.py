@@ -17,8 +17,7 @@ def noted(cluster: Cluster, *events: str) -> Counter[str]:
 
 
 async def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
-    ring = cluster.settings.replace(ring={"participate": False}).ring
-    cluster.start(number, client=True, bootstrap="join", data_dir=None, ring=ring, **settings)
+    cluster.start(number, client=True, **settings)
     await cluster.wait_until(lambda: is_ready(cluster, number), 10.0, f"n{number} was ready")
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from base64 import b64encode
 from typing import Any
 
-from msgspec.structs import replace
-
 from microos.log import LogLine
 from microos.service import Service
 from microos.settings import Settings
@@ -40,8 +38,7 @@ async def start_members(cluster: Cluster) -> None:
 
 
 async def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
-    ring = replace(cluster.settings.ring, participate=False)
-    cluster.start(number, client=True, ring=ring, **settings)
+    cluster.start(number, client=True, **settings)
     await cluster.wait_until(lambda: is_ready(cluster, number), 10.0)
 
 

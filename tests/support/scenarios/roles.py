@@ -23,9 +23,9 @@ async def start_cluster(cluster: Cluster, role: str, *, voters: int) -> int:
     if role == "voter":
         return (cluster.leader() + 1) % voters
     if role == "client":
-        changes = {"client": True, "data_dir": None}
+        changes = {"client": True}
     elif role == "observer":
-        changes = {"raft": cluster.settings.replace(raft={"observer": True}).raft}
+        changes = {"raft": {"observer": True}}
     cluster.start(voters, **changes)
     await cluster.ready()
     statistics = cluster[voters].statistics()

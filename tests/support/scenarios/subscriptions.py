@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import replace
-
 from microos import Node
 from tests.support.scenarios.work import counted
 from tests.support.simulator.scenario import Cluster
@@ -15,8 +13,7 @@ WAIT_MAX = 2.0
 
 
 def start_client(cluster: Cluster, number: int, **settings: Any) -> None:
-    ring = replace(cluster.settings.ring, participate=False)
-    cluster.start(number, client=True, bootstrap="join", data_dir=None, ring=ring, **settings)
+    cluster.start(number, client=True, **settings)
 
 
 async def opened(cluster: Cluster, number: int) -> Node:

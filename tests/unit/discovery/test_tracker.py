@@ -25,7 +25,6 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim]
 
 INTERVAL = 2.0
-CLIENT_RING = Settings.local(ring={"participate": False}).ring
 
 
 async def register(cluster: Cluster, id: str, url: str, service: str = "points") -> None:
@@ -228,7 +227,7 @@ def test_an_external_service_is_one_instance_for_as_long_as_any_node_declares_it
 
         await cluster.ready()
         for number in (1, 2):
-            await cluster.open(number, client=True, data_dir=None, ring=CLIENT_RING)
+            await cluster.open(number, client=True)
             await cluster[number].wait_ready(10.0)
             (instance,) = cluster[number].discovery.instances("points")
             assert (instance.version, instance.health) == (str(number), "passing")
@@ -307,7 +306,7 @@ def test_a_server_stays_listed_while_the_workers_that_declare_it_are_replaced() 
         await cluster.ready()
         await SimulatedHttpServer(cluster, "10.9.0.1").start()
         for number in (1, 2):
-            await cluster.open(number, client=True, data_dir=None, ring=CLIENT_RING)
+            await cluster.open(number, client=True)
             await cluster[number].wait_ready(10.0)
             await cluster.stop(number)
             await cluster.sleep(15.0)

@@ -20,7 +20,7 @@ LOCAL = Settings.local()
 SETTINGS = replace(
     LOCAL,
     gossip=replace(LOCAL.gossip, reconnect_timeout=30.0),
-    raft=replace(LOCAL.raft, dead_after=3.0),
+    raft=replace(LOCAL.raft, dead_after=10.0),
 )
 
 

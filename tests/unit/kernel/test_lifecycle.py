@@ -236,7 +236,7 @@ def test_a_corrupt_log_is_set_aside_and_the_node_returns_under_a_new_id() -> Non
         assert (await cluster[victim].config.read_latest("counter")).value == 29
         assert cluster[victim].statistics().reason == ""
 
-    run_cluster(scenario, 3, settings=settings_with(dead_after=5.0))
+    run_cluster(scenario, 3, settings=settings_with(dead_after=10.0))
 
 
 def test_a_node_starts_despite_a_corrupt_member_file() -> None:

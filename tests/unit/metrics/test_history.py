@@ -381,8 +381,7 @@ def test_what_was_not_measured_is_none() -> None:
 
 async def counted(node: Node) -> set[tuple[int, int]]:
     """Return the numbers of calls and errors that the node reports at each resolution."""
-    # An interval is only shown after 10 s, and the caller's clock is a few seconds ahead.
-    await trio.sleep(15.0)
+    await trio.sleep(15.0)  # An interval is only shown 10 s after its end.
     found = set()
     for period in PERIODS[1:]:
         total = TrafficSummary(await node.history.read(period), period).of_service("work").total

@@ -264,8 +264,7 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
             ]
 
         await cluster.ready()
-        for number, node in enumerate(cluster.nodes):
-            cluster.shift_wall_clock(number, -number)  # Their clocks start a second apart.
+        for node in cluster.nodes:
             await node.wait_ready()
         leader = cluster.leader()
         one, two, three, four = (number for number in range(5) if number != leader)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from microos._base import limits
 from microos._node.admin.operations import operations
@@ -42,8 +41,7 @@ def services(number: int) -> list[Service]:
 
 
 async def start_client(cluster: Cluster, number: int) -> None:
-    ring = replace(cluster.settings.ring, participate=False)
-    cluster.start(number, client=True, data_dir=None, ring=ring)
+    cluster.start(number, client=True)
     await cluster.ready()
 
 

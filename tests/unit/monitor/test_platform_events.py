@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 import microos
 from microos._base.codec import encode
@@ -48,8 +47,7 @@ def test_clients_produce_each_event_once() -> None:
     async def start(cluster: Cluster, number: int) -> None:
         if number in (LEAF, SCRIPT):
             cluster.deny_inbound(number)
-        ring = replace(cluster.settings.ring, participate=False)
-        cluster.start(number, client=True, data_dir=None, ring=ring)
+        cluster.start(number, client=True)
         await cluster.ready()
         names[number] = cluster[number].name
 

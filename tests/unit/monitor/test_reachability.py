@@ -24,8 +24,7 @@ def test_a_client_is_reported_only_if_it_takes_long_to_start() -> None:
             return any(each.problem.startswith(name) for each in findings)
 
         await start_members(cluster)
-        ring = replace(cluster.settings.ring, participate=False)
-        cluster.start(CALLER, client=True, ring=ring)
+        cluster.start(CALLER, client=True)
         await cluster.wait_until(lambda: cluster.machines[CALLER].node is not None, 5.0)
         name, kernel = cluster[CALLER].name, cluster[CALLER]._kernel
         kernel.readiness.disk_problem = "it is stuck"
@@ -33,7 +32,7 @@ def test_a_client_is_reported_only_if_it_takes_long_to_start() -> None:
         await cluster.sleep(1.0)
         assert not await is_reported()
 
-        await cluster.sleep(STARTUP_GRACE + 5.0)  # The simulated clocks are skewed.
+        await cluster.sleep(STARTUP_GRACE)
         assert await is_reported()
 
         del kernel.members.health.enter

@@ -20,9 +20,8 @@ pytestmark = pytest.mark.sim
 
 
 async def found(node: Node) -> list[str]:
-    """Return the findings, except for those about the simulated machines, whose clocks differ."""
     findings = await node.monitor.findings(test_network=True)
-    return [f"{each.check} {each.subject}".strip() for each in findings if each.kind != "node"]
+    return [f"{each.check} {each.subject}".strip() for each in findings]
 
 
 @pytest.mark.slow

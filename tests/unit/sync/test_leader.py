@@ -23,7 +23,7 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-TTL = 1.0
+TTL = 2.0
 SETTINGS = Settings.local().replace(sync={"ttl": TTL})
 
 

@@ -30,7 +30,7 @@ def test_every_node_finds_old_events_after_restarts_and_without_files() -> None:
 
         cluster.start(3, data_dir=None)
         cluster.start(4)
-        cluster.start(5, client=True, bootstrap="join", data_dir=None)
+        cluster.start(5, client=True)
         await cluster.machines[5].opened.wait()
         client = cluster[5]
         await cluster.ready()

@@ -189,7 +189,7 @@ def test_nodes_start_from_literal_seeds_and_remembered_peers_while_dns_hangs() -
         names = (f"a:{PORT}", f"b:{PORT}")
 
         cluster.start(2, seeds=names)
-        cluster.start(3, seeds=(*names, cluster.seeds[0]), client=True, data_dir=None)
+        cluster.start(3, seeds=(*names, cluster.seeds[0]), client=True)
         await cluster.ready(10.0)
         await cluster.sleep(10.0)
 

@@ -17,12 +17,7 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 LAN = Settings.lan(trace={"sample": 1.0})
-CLIENT = {
-    "client": True,
-    "bootstrap": "join",
-    "data_dir": None,
-    "ring": LAN.replace(ring={"participate": False}).ring,
-}
+CLIENT = {"client": True}
 KINDS: dict[str, dict[str, Any]] = {"d": {}, "m": {"data_dir": None}, "c": CLIENT}
 """Members with a data directory, members in memory, and clients."""
 

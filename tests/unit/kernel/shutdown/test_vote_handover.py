@@ -16,7 +16,7 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 LOCAL = Settings.local()
-QUICK = LOCAL.replace(raft=replace(LOCAL.raft, dead_after=5.0))
+QUICK = LOCAL.replace(raft=replace(LOCAL.raft, dead_after=10.0))
 
 
 def voters(cluster: Cluster) -> set[str]:

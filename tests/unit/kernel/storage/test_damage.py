@@ -610,7 +610,7 @@ def test_readers_wait_at_unreadable_events(reader: int, remedy: str) -> None:
 
         name = damage(cluster, "`events-*`", "unreadable")
         await start(cluster)
-        await start(cluster, 1, client=True, data_dir=None)
+        await start(cluster, 1, client=True)
         cluster.start_soon(follow)
         await cluster.sleep(65.0)
 

@@ -177,7 +177,7 @@ def test_time_without_a_quorum_counts() -> None:
         client = await start_client(cluster, 3)
         await tokens(client).put("reset", 1, ttl=10.0)
         cluster.partition([0, 3], [1], [2])
-        await cluster.sleep(13.0)  # The next leader's wall clock may be two seconds behind.
+        await cluster.sleep(11.0)
         cluster.heal()
 
         assert await time_left(client, "reset") is None

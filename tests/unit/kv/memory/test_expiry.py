@@ -98,7 +98,7 @@ def test_a_node_with_a_wrong_wall_clock_does_not_expire_values() -> None:
 def test_a_client_that_outlives_all_members_does_not_expire_values(members: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await ready(cluster)
-        cluster.start(members, client=True, bootstrap="join", data_dir=None)
+        cluster.start(members, client=True)
         await cluster.sleep(40.0)
         old, keys = cluster[members].kv.bucket("b", int), [*"abcdefgh"]
         await old.put("before", 1)

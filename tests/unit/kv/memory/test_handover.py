@@ -9,7 +9,7 @@ import trio
 
 from microos.errors import LimitError, NoQuorumError, UncertainError
 from microos.settings import Settings
-from microos.settings._settings import client_settings, tune
+from microos.settings._settings import tune
 from tests.support.log_events import logged_fields
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -96,7 +96,7 @@ def test_readiness_waits_for_the_replicas_and_then_latches() -> None:
     async def scenario(cluster: Cluster) -> None:
         values = await fill(cluster, 20)
         await start(cluster, 1)
-        await start(cluster, 2, client=True, data_dir=None, ring=client_settings(SLOW).ring)
+        await start(cluster, 2, client=True)
         await cluster[2].wait_ready(4.0)
         with pytest.raises(NoQuorumError, match="slots are not in sync yet"):
             await cluster[1].wait_ready(4.0)
