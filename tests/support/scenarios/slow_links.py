@@ -20,6 +20,7 @@ DOCUMENTS, DOCUMENT_SIZE = 20, 50_000
 SNAPSHOT_TIME = DOCUMENTS * DOCUMENT_SIZE / RATE
 SHORT_LOG = {"trailing_bytes": 100_000, "snapshot_after_bytes": 100_000}
 SETTINGS = tune(microos.Settings.lan(), raft=SHORT_LOG)
+NO_REPLICAS = SETTINGS.replace(ring={"participate": False}).ring
 
 ROLES: dict[str, dict[str, Any]] = {
     "member": {},
