@@ -13,6 +13,7 @@
 #   make sim [SEEDS=n START=m] [LAYER=cores|node|streams] [SEED=n]    simulation runs; SEED replays one
 #   make sim MINUTES=60 [SEED=n]      as in the nightly run: new seeds, or those from SEED on, until the time is up
 #   make sim LAYER=node FAULT=operator SECONDS=60    only runs with this kind of fault, 60 s each
+#   make pairs CASE="peered spike" [SEED=n]    the shop under these circumstances, in the simulator
 #   make chaos [SECONDS=n SEED=n TOPOLOGY=embedded|dedicated]    real processes under faults; checks safety and liveness
 #   make soak [MINUTES=60 CORES=n]    the example shop under load and faults; finds lost work and leaks (LEAK=1 plants one)
 #   make fuzz [MINUTES=n SEED=n]      fuzzes all decoders, cores and file readers
@@ -26,7 +27,7 @@
 
 # macOS ships GNU make 3.81, bash 3.2 and BSD tools, so don't use newer features or GNU options here.
 
-.PHONY: help install demo test test-real test-all coverage lint fix dist upgrade-pins sim chaos soak fuzz bench chart scale docs site
+.PHONY: help install demo test test-real test-all coverage lint fix dist upgrade-pins sim pairs chaos soak fuzz bench chart scale docs site
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -176,6 +177,9 @@ sim: $(READY)
 		$(if $(FAULT),--fault $(FAULT)) $(if $(SECONDS),--seconds $(SECONDS)) \
 		$(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) \
 		$(if $(MINUTES)$(SEED),,--seeds $(START):$(shell expr $(START) + $(or $(SEEDS),100)))
+
+pairs: $(READY)
+	$(BIN)/python -m tests.simulation.pairs $(CASE) $(if $(SEED),--seed $(SEED))
 
 chaos: $(READY)
 	-tests/support/servers/fetch nftables

@@ -40,7 +40,7 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.14"]
-        part: [kernel, features, hosting, operations, planted-bugs]
+        part: [kernel, features, hosting, operations, pairs, planted-bugs]
     runs-on: ubuntu-latest
     container:
       image: python:${{ matrix.python }}-bookworm

@@ -24,6 +24,7 @@ PARTS = {
         *("system/console", "system/incidents", "system/network", "system/deploy"),
         *("system/chaos", "system/soak"),
     ),
+    "pairs": ("simulation/pairs",),
     "planted-bugs": ("simulation/sim/test_planted_bugs.py",),
 }
 """The folders and modules of each part. If several contain a module, the innermost one counts."""
