@@ -11,6 +11,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from math import inf
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -195,12 +196,18 @@ def _balance(site: Site, records: Records) -> Iterator[Problem]:
             for name in effects:
                 required[name].add(request.id)
 
+    # A copy arrives some time after its order, so a later restore can undo its handler's work.
+    restores = [each for each in site.books.losses if each.loss is Loss.CHANGES_SINCE_BACKUP]
+    restored_at = max([-inf, *[each.until for each in restores]])
     for provider in site.imports:
         for request in provider.books.requests:
-            if "mails" in _effects(request) and request.outcome != "refused":
-                is_lost = provider.books.excuses(request, Loss.CHANGES_SINCE_BACKUP)
-                is_certain = request.outcome == "done" and not is_lost
-                (required if is_certain else allowed)["copies"].add(request.id)
+            if "mails" not in _effects(request) or request.outcome == "refused":
+                continue
+            is_lost = provider.books.excuses(request, Loss.CHANGES_SINCE_BACKUP)
+            if request.outcome == "done" and request.started > restored_at and not is_lost:
+                required["copies"].add(request.id)
+            else:
+                allowed["copies"].add(request.id)
 
     for name in ("carts", "notes", "adverts", "orders", *RECORDS_OF_A_DELIVERY, "copies"):
         found = Counter(records[name])

@@ -260,3 +260,44 @@ class TestInAClass:
     @testing.cluster(1, seed=current_seed())
     async def test_the_cluster_follows_self(self, nodes: testing.Cluster, tmp_path: Any) -> None:
         assert (type(self), nodes[0].name, tmp_path.is_dir()) == (TestInAClass, "n0", True)
+
+
+def stock_with(count: int) -> microos.Service:
+    stock = microos.Service("stock")
+
+    @stock.rpc
+    async def left() -> int:
+        await asyncio.sleep(0.01)
+        return count
+
+    return stock
+
+
+@seeded_cluster(1, stock_with(1))
+async def test_a_new_machine_runs_what_was_deployed_at_its_start(nodes: testing.Cluster) -> None:
+    left = microos.remote("stock.left", returns=int)
+    number = nodes.add_machine()
+
+    async def ask_new_machine() -> int:
+        await nodes.ready()
+        return await nodes[0].call(left, node=nodes[number].name)
+
+    await nodes.open(number)
+    nodes.deploy(number, stock_with(2))
+    before = await ask_new_machine()
+    await nodes.stop(number)
+    await nodes.open(number)
+
+    assert (number, before, await ask_new_machine()) == (1, 1, 2)
+
+
+@seeded_cluster(1)
+async def test_synchronous_handlers_cannot_be_deployed(nodes: testing.Cluster) -> None:
+    service = microos.Service("stock")
+
+    @service.rpc
+    def left() -> int:
+        return 1
+
+    with pytest.raises(TypeError, match="synchronous"):
+        nodes.deploy(0, service)
