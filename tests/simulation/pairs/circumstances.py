@@ -284,8 +284,12 @@ async def slow_dependency(world: World) -> None:
 
 @event
 async def spike(world: World) -> None:
-    """A sale brings three times the visitors that the card provider can serve."""
-    await world.eu.customers.arrive(30.0, 240, ["orders.place", *["payment.quote"] * 2])
+    """A sale brings four times what the card provider can serve. Other sites are merely busy."""
+    eu, *others = world.sites
+    await asyncio.gather(
+        eu.customers.arrive(40.0, 480, ["orders.place", *["payment.quote"] * 5]),
+        *[each.customers.arrive(5.0, 60, ["payment.quote"]) for each in others],
+    )
 
 
 @event

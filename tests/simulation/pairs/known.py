@@ -31,6 +31,12 @@ DEFECTS = (
         example="peered failing_check",
     ),
     Defect(
+        "a spike spreads to a healthy region",
+        needs="peered spike",
+        symptoms=("us: visitors were turned away",),
+        example="one_machine peered spike",
+    ),
+    Defect(
         "a rebuilt provider's events are skipped",
         needs="peered restore_into_new_cluster",
         symptoms=("skipped events",),

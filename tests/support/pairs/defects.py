@@ -22,7 +22,9 @@ class Defect:
     needs: str
     """The circumstances without which it can't occur. `a|b c` means `c`, and either `a` or `b`."""
     symptoms: tuple[str, ...]
-    """The problems that it can cause. The first is the one that `example` must have."""
+    """The problems that it can cause, such as `missing mails` or, at one site only,
+    `us: missing mails`. The first is the one that `example` must have.
+    """
     example: str
     """The circumstances of a case that shows the defect on every seed."""
 
@@ -30,10 +32,14 @@ class Defect:
         return all(set(each.split("|")) & set(circumstances) for each in self.needs.split())
 
     def explains(self, problem: Problem) -> bool:
-        return problem.symptom in self.symptoms
+        return any(_matches(problem, each) for each in self.symptoms)
 
     def is_shown_by(self, problems: Sequence[Problem]) -> bool:
-        return any(each.symptom == self.symptoms[0] for each in problems)
+        return any(_matches(each, self.symptoms[0]) for each in problems)
+
+
+def _matches(problem: Problem, symptom: str) -> bool:
+    return symptom in (problem.symptom, f"{problem.site}: {problem.symptom}")
 
 
 def is_known(defects: Sequence[Defect], circumstances: Collection[str], problem: Problem) -> bool:
