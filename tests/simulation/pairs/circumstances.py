@@ -10,7 +10,7 @@ declare that, and `Loss` lists all that the guarantees allow.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -37,7 +37,7 @@ class World:
         return self.sites[0]
 
 
-Circumstance = Callable[[World], Awaitable[None]]
+Circumstance = Callable[[World], Coroutine[Any, Any, None]]
 
 TOPOLOGIES = ("one_machine", "three_machines", "daemons")
 """Each case has exactly one. The shop runs on the members, or on two clients of three daemons."""
@@ -75,7 +75,7 @@ async def peered(world: World) -> None:
     for importer, provider in ((eu, us), (us, eu)):
         shared = {"services": ["cart", "payment"], "topics": ["order.shipped", "stock.taken"]}
         await world.clusters.peer(importer.name, provider.name, **shared)
-        importer.imports.append(provider)
+        importer.imports = [provider]
 
 
 OLD_LIMITS = {

@@ -116,7 +116,7 @@ class Site:
         self.books = Books()
         self.customers = Customers(name, self.books, self._send, self.random)
         self.provider = PROVIDERS[name]
-        self.imports: list[judge.Site] = []
+        self.imports: Sequence[judge.Site] = ()
 
         self.machines: list[Machine] = []
         for number in range(members):
@@ -235,9 +235,9 @@ class Site:
 
         async def doctor(node: microos.Node) -> None:
             for finding in await node.monitor.findings():
-                if finding.check in ("quorum_at_risk", "under_replicated", "node_down"):
-                    if finding.level == "critical":
-                        raise microos.UnavailableError(finding.problem)
+                is_at_risk = finding.check in ("quorum_at_risk", "under_replicated", "node_down")
+                if is_at_risk and finding.level == "critical":
+                    raise microos.UnavailableError(finding.problem)
             if len(node.statistics().voters) < len(self.members):
                 raise microos.UnavailableError("not all members vote")
 
