@@ -10,7 +10,7 @@ declare that, and `Loss` lists all that the guarantees allow.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -37,7 +37,7 @@ class World:
         return self.sites[0]
 
 
-Circumstance = Callable[[World], Awaitable[None]]
+Circumstance = Callable[[World], Coroutine[Any, Any, None]]
 
 TOPOLOGIES = ("one_machine", "three_machines", "daemons")
 """Each case has exactly one. The shop runs on the members, or on two clients of three daemons."""
@@ -75,7 +75,7 @@ async def peered(world: World) -> None:
     for importer, provider in ((eu, us), (us, eu)):
         shared = {"services": ["cart", "payment"], "topics": ["order.shipped", "stock.taken"]}
         await world.clusters.peer(importer.name, provider.name, **shared)
-        importer.imports.append(provider)
+        importer.imports = [provider]
 
 
 OLD_LIMITS = {
@@ -284,8 +284,12 @@ async def slow_dependency(world: World) -> None:
 
 @event
 async def spike(world: World) -> None:
-    """A sale brings three times the visitors that the card provider can serve."""
-    await world.eu.customers.arrive(30.0, 240, ["orders.place", *["payment.quote"] * 2])
+    """A sale brings four times what the card provider can serve. Other sites are merely busy."""
+    eu, *others = world.sites
+    await asyncio.gather(
+        eu.customers.arrive(40.0, 480, ["orders.place", *["payment.quote"] * 5]),
+        *[each.customers.arrive(5.0, 60, ["payment.quote"]) for each in others],
+    )
 
 
 @event

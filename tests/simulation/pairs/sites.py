@@ -116,7 +116,7 @@ class Site:
         self.books = Books()
         self.customers = Customers(name, self.books, self._send, self.random)
         self.provider = PROVIDERS[name]
-        self.imports: list[judge.Site] = []
+        self.imports: Sequence[judge.Site] = ()
 
         self.machines: list[Machine] = []
         for number in range(members):
@@ -235,9 +235,9 @@ class Site:
 
         async def doctor(node: microos.Node) -> None:
             for finding in await node.monitor.findings():
-                if finding.check in ("quorum_at_risk", "under_replicated", "node_down"):
-                    if finding.level == "critical":
-                        raise microos.UnavailableError(finding.problem)
+                is_at_risk = finding.check in ("quorum_at_risk", "under_replicated", "node_down")
+                if is_at_risk and finding.level == "critical":
+                    raise microos.UnavailableError(finding.problem)
             if len(node.statistics().voters) < len(self.members):
                 raise microos.UnavailableError("not all members vote")
 
@@ -256,12 +256,13 @@ class Site:
     @asynccontextmanager
     async def all_down(self, way: Way) -> AsyncIterator[None]:
         """Take all machines down at the same moment."""
-        if len(self.members) > 1 or way != "stop":
-            self.books.declare(Loss.IN_MEMORY_KEYS, -inf, now() + 60.0)
         async with AsyncExitStack() as holds:
             await asyncio.gather(
                 *[holds.enter_async_context(each.held_down(way)) for each in self.machines]
             )
+            # Only a cluster's sole member saves its keys, and only if it stops gracefully.
+            if len(self.members) > 1 or way != "stop":
+                self.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
             yield
 
     @asynccontextmanager

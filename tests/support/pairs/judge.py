@@ -11,6 +11,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from math import inf
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -195,12 +196,18 @@ def _balance(site: Site, records: Records) -> Iterator[Problem]:
             for name in effects:
                 required[name].add(request.id)
 
+    # A copy arrives some time after its order, so a later restore can undo its handler's work.
+    restores = [each for each in site.books.losses if each.loss is Loss.CHANGES_SINCE_BACKUP]
+    restored_at = max([-inf, *[each.until for each in restores]])
     for provider in site.imports:
         for request in provider.books.requests:
-            if "mails" in _effects(request) and request.outcome != "refused":
-                is_lost = provider.books.excuses(request, Loss.CHANGES_SINCE_BACKUP)
-                is_certain = request.outcome == "done" and not is_lost
-                (required if is_certain else allowed)["copies"].add(request.id)
+            if "mails" not in _effects(request) or request.outcome == "refused":
+                continue
+            is_lost = provider.books.excuses(request, Loss.CHANGES_SINCE_BACKUP)
+            if request.outcome == "done" and request.started > restored_at and not is_lost:
+                required["copies"].add(request.id)
+            else:
+                allowed["copies"].add(request.id)
 
     for name in ("carts", "notes", "adverts", "orders", *RECORDS_OF_A_DELIVERY, "copies"):
         found = Counter(records[name])
@@ -268,20 +275,30 @@ def _check_responses(site: Site) -> Iterator[Problem]:
 
 
 async def _try_every_feature(site: Site) -> list[Problem]:
-    """Start a process with a service that the cluster has never seen, and use each feature once."""
+    """Use each feature once, from a script and from a service that the cluster has never seen."""
     newcomer = _Newcomer()
     problems = []
-    try:
-        async with site.new_process(newcomer.service) as node:
-            for feature, use in newcomer.features().items():
+
+    async def try_out(uses: Sequence[_Use], *services: microos.Service) -> None:
+        async with site.new_process(*services) as node:
+            for use in uses:
                 try:
                     async with asyncio.timeout(newcomer.TIMEOUT):
                         await use(node)
                 except (microos.MicroosError, TimeoutError, AssertionError) as error:
+                    feature = use.__name__.removeprefix("use_")
                     problems.append(Problem(site.name, f"first use of {feature}", repr(error)))
+
+    try:
+        # A script is ready sooner than a service, so it has had less time to learn about others.
+        await try_out([newcomer.use_calls])
+        await try_out(newcomer.uses(), newcomer.service)
     except microos.MicroosError as error:
         problems.append(Problem(site.name, "no process can start", repr(error)))
     return problems
+
+
+_Use = Callable[[microos.Node], Awaitable[None]]
 
 
 class _Newcomer:
@@ -304,9 +321,8 @@ class _Newcomer:
 
         self._task = double
 
-    def features(self) -> dict[str, Callable[[microos.Node], Awaitable[None]]]:
-        names = [name for name in vars(_Newcomer) if name.startswith("use_")]
-        return {name.removeprefix("use_"): getattr(self, name) for name in names}
+    def uses(self) -> list[_Use]:
+        return [getattr(self, name) for name in vars(_Newcomer) if name.startswith("use_")]
 
     async def use_calls(self, node: microos.Node) -> None:
         await node.call(shop.quote, "newcomer")

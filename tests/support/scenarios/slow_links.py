@@ -24,8 +24,8 @@ NO_REPLICAS = SETTINGS.replace(ring={"participate": False}).ring
 
 ROLES: dict[str, dict[str, Any]] = {
     "member": {},
-    "observer": {"raft": SETTINGS.replace(raft={"observer": True}).raft},
-    "client": {"client": True, "bootstrap": "join", "data_dir": None},
+    "observer": {"raft": {"observer": True}},
+    "client": {"client": True},
 }
 
 

@@ -16,7 +16,7 @@ from allpairspy import AllPairs
 from tests.support.pairs.books import ENDPOINTS, Loss, now
 from tests.support.pairs.judge import Problem, judge
 from tests.system.pairs import mail
-from tests.system.pairs.circumstances import DATABASES, ENGINES, EVENTS, NONSENSE, Engine
+from tests.system.pairs.circumstances import DATABASES, ENGINES, EVENTS, EXCLUDED_PAIRS, Engine
 from tests.system.pairs.sites import ROOT, SERVERS, OperatorError, Site
 
 VISITOR_INTERVAL = 0.4
@@ -38,7 +38,7 @@ def covering_array() -> list[list[str]]:
     def makes_sense(row: Sequence[str]) -> bool:
         # The library asks about each beginning of a row. An empty string is an event left out.
         has_enough_events = len(EVENTS) - row.count("") >= 2 and len(EVENTS.keys() & row) <= 3
-        return has_enough_events and not any(set(pair) <= set(row) for pair in NONSENSE)
+        return has_enough_events and not any(set(pair) <= set(row) for pair in EXCLUDED_PAIRS)
 
     parameters = [list(SERVERS), list(ENGINES), list(DATABASES), *[[name, ""] for name in EVENTS]]
     cases = [[name for name in row if name] for row in AllPairs(parameters, makes_sense)]

@@ -24,7 +24,7 @@ from tests.system.pairs.sites import Site
 RECOVERY = 8.0
 """Seconds after an event within which visitors have to be served again."""
 
-NONSENSE = {
+EXCLUDED_PAIRS = {
     ("embedded", "outage"): "there is no engine to fail",
 }
 """The pairs that are never run, with the reason."""

@@ -25,6 +25,6 @@ DEFECTS = (
         "a WSGI site serves nobody after a spike",
         needs="gunicorn spike",
         symptoms=("visitors were turned away",),
-        example="gunicorn memcached postgresql restore spike",
+        example="gunicorn kafka postgresql pause spike",
     ),
 )

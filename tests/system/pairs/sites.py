@@ -229,15 +229,18 @@ class Site:
     async def command(self, *arguments: str) -> None:
         """Run the `microos` command, and try again until it succeeds."""
 
-        async def attempt() -> None:
-            result = await asyncio.to_thread(
-                subprocess.run,
-                [Path(sys.executable).with_name("microos"), *arguments],
+        def run() -> subprocess.CompletedProcess[str]:
+            return subprocess.run(
+                [str(Path(sys.executable).with_name("microos")), *arguments],
                 cwd=self._code,
                 env=os.environ | self._variables,
                 capture_output=True,
                 text=True,
+                timeout=OPERATOR_PATIENCE,
             )
+
+        async def attempt() -> None:
+            result = await asyncio.to_thread(run)
             if result.returncode:
                 raise microos.UnavailableError(f"microos {arguments[0]}: {result.stderr}")
 

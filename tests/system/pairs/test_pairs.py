@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.pairs.defects import conclude, is_known
 from tests.system.pairs.cases import covering_array, replay_command, run
-from tests.system.pairs.circumstances import DATABASES, ENGINES, EVENTS, NONSENSE
+from tests.system.pairs.circumstances import DATABASES, ENGINES, EVENTS, EXCLUDED_PAIRS
 from tests.system.pairs.known import DEFECTS
 from tests.system.pairs.sites import SERVERS
 
@@ -56,10 +56,10 @@ def test_the_shop_survives(case: list[str], seed: int) -> None:
 
 def test_every_pair_that_makes_sense_has_a_case() -> None:
     wanted = {*combinations(EVENTS, 2)}
-    for one, other in combinations([SERVERS, ENGINES, DATABASES, EVENTS], 2):
+    for one, other in combinations([[*SERVERS], [*ENGINES], [*DATABASES], [*EVENTS]], 2):
         wanted |= {*product(one, other)}
 
     array = covering_array()
 
     missing = {pair for pair in wanted if not any(set(pair) <= set(case) for case in array)}
-    assert missing == set(NONSENSE)
+    assert missing == set(EXCLUDED_PAIRS)
