@@ -114,7 +114,8 @@ async def restore(site: Site, engine: Engine) -> None:
     await site.command("backup", "--events", "backup")
     lost = site.books.declare(Loss.CHANGES_SINCE_BACKUP, since)
     await asyncio.sleep(4.0)
-    failing = site.books.declare(Loss.REQUESTS, now())
+    async with site.reloading:  # The operator sees a deployment through first.
+        failing = site.books.declare(Loss.REQUESTS, now())
     await site.command("restore", "backup", "--yes")
     await site.ready()
     lost.until, failing.until = now(), now() + RECOVERY

@@ -27,4 +27,13 @@ DEFECTS = (
         symptoms=("visitors were turned away",),
         example="gunicorn kafka postgresql pause spike",
     ),
+    Defect(
+        "a restored group waits for dead consumers",
+        needs="restore reload",
+        symptoms=(
+            *("unhandled events", "doctor reports consumer_lag", "missing payments"),
+            *("missing parcels", "missing points", "missing mails", "missing reminders"),
+        ),
+        example="uvicorn redis sqlite restore reload pause",
+    ),
 )

@@ -28,7 +28,7 @@ def cases() -> list[Any]:
     for case in {frozenset(each): each for each in (*covering_array(), *examples)}.values():
         marks = [pytest.mark.java] if "kafka" in case else []
         if names := [defect.name for defect in DEFECTS if defect.example.split() == case]:
-            marks.append(pytest.mark.xfail(reason=", ".join(names), raises=KnownDefectError))
+            marks.append(pytest.mark.xfail(strict=True, raises=KnownDefectError, reason=names[0]))
         parameters.append(pytest.param(case, id="-".join(case), marks=marks))
     return parameters
 
