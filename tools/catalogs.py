@@ -20,7 +20,8 @@ from microos.metrics._prometheus import render_cluster
 from microos.metrics._reports import MetricRequest
 from microos.settings import Settings
 from tests.support.public_api import is_ours
-from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.simulator.scenario import Cluster
+from tests.support.workers import Site
 
 METRICS = """\
 # Metrics catalog
@@ -104,14 +105,16 @@ def metrics_catalog() -> str:
     """Return the text of docs/reference/metrics-catalog.md, as a simulated node reports it."""
     own: list[MetricFamily] = []
     shared: list[MetricFamily] = []
+    # Some metrics exist only in a client that shares its directory with the member.
+    site = Site([0, 0], Settings.local(), has_server=False)
 
     async def scenario(cluster: Cluster) -> None:
+        await site.start([0])
         await cluster.ready()
         node = cluster[0]
         node.kv.bucket("prices", near_cache=True)
         own.extend(node.metrics.collect())
-        cluster.start(1, client=True)
-        await cluster.machines[1].opened.wait()
+        await site.start([1])
         of_members = {family.name for family in own}
         own.extend(each for each in cluster[1].metrics.collect() if each.name not in of_members)
         for collect in node._kernel.telemetry.cluster_collectors.values():
@@ -128,7 +131,7 @@ def metrics_catalog() -> str:
                     MetricFamily(name, kind, help, (*re.findall(r'(\w+)="', labels),), [])
                 )
 
-    run_cluster(scenario, 2, first=1, seeds=1)
+    site.cluster._run(scenario)
     with mock.patch.object(process_metrics, "platform"):  # Include what this platform lacks.
         process = list(process_metrics.collect())
     return METRICS.format(node=_metrics(own), cluster=_metrics(shared), process=_metrics(process))

@@ -38,7 +38,7 @@ from microos._node.startup.build import open_in_runtime
 from microos.errors import UnavailableError
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.testing._sim.machine import NodeMachine
+from microos.testing._sim.machine import NodeMachine, final_settings
 from microos.testing._sim.tables import SimulatedTables
 
 
@@ -122,7 +122,7 @@ class SimulatedWorker(WorkerRegistry):
         is_member = self.own.role == "agent" or not (settings.agent or shared.live)
         await self.update(is_member=is_member)
 
-        settings = with_machine_zone(settings)
+        settings = with_machine_zone(final_settings(settings))
         if is_member:
             disk = shared.disk
             self._machine.inject_faults(disk)

@@ -69,6 +69,9 @@ def test_leases_and_conditional_writes_survive(role: str, peer: str, how: LinkFa
     async def scenario(cluster: Cluster) -> None:
         number = await start_node(cluster, role)
         node, other = cluster[number], cluster[(number + 1) % 3]
+        # A client is ready before the first ring, which would then have to wait for its failover.
+        await cluster.wait_until(lambda: bool(cluster.replica_owners("hits", KEYS[0])), 30.0)
+        await cluster.sleep(1.0)
         target = cluster.leader() if peer == "leader" else followed(cluster, number)
 
         async with node.sync.lock("ledger", ttl=3.0):

@@ -126,6 +126,9 @@ def test_a_node_drops_its_leases_and_resynchronizes(role: str, voters: int, new_
         await cluster[0].events.topic("placed", str).publish("current")
         for count in range(100 if new_log == "longer" else 0):
             await cluster[0].config.set("other", count)
+        if role != "learner":
+            # While the node counts on its member, it sends commands, whose outcome is uncertain.
+            await cluster.wait_until(lambda: node.config.read("price").is_stale, 10.0)
         cluster.heal()
         healed_at = cluster.now
 

@@ -28,10 +28,9 @@ from microos.ring.core import StoreCore
 from microos.ring.ring import ReplicaOwner
 from microos.service._service import Service
 from microos.settings import EventSettings, Settings, ShutdownSettings, SyncSettings
-from microos.settings._settings import client_settings
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.loop import simulate
-from microos.testing._sim.machine import PORT, NodeMachine, SimulatedMachine
+from microos.testing._sim.machine import PORT, NodeMachine, SimulatedMachine, final_settings
 from microos.testing._sim.memory_network import MemoryNetwork
 from microos.testing._sim.network import BREAKAGES
 from microos.testing._sim.simulation import FAULT, SECOND
@@ -510,14 +509,7 @@ class NodesSimulation(Layer):
                 bind=f"{settings.bind}-{LAST_WORKER_PORT}",
                 seeds=seeds if len(seeds) > 1 else (),
             )
-        if machine.is_client:
-            settings = client_settings(settings).replace(bind=settings.bind)
-        # `Settings` rejects non-loopback addresses like the simulated ones if there is no secret.
-        faults = [
-            fault for fault in settings._validation_errors() if not fault.startswith("bind: ")
-        ]
-        assert not faults, faults
-        return settings
+        return final_settings(settings.replace(client=machine.is_client))
 
     def note(self, machine: SimulatedMachine, source: str, what: object) -> None:
         super().note(machine, source, what)
