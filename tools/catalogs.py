@@ -19,8 +19,8 @@ from microos.metrics import MetricFamily
 from microos.metrics._prometheus import render_cluster
 from microos.metrics._reports import MetricRequest
 from microos.settings import Settings
+from microos.testing import Cluster
 from tests.support.public_api import is_ours
-from tests.support.simulator.scenario import Cluster
 from tests.support.workers import Site
 
 METRICS = """\
