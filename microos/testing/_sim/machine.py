@@ -35,12 +35,13 @@ def final_settings(settings: Settings) -> Settings:
     if settings.client:
         # The simulator has chosen the port, so another one will do even for a client's services.
         settings = avoid_seed_port(client_settings(settings), needs_port=False)
-    # Only a real network needs a secret, without which simulations run faster.
-    errors = [
-        each for each in settings._validation_errors() if "requires a cluster secret" not in each
-    ]
-    if errors:
-        raise SettingsError(errors)
+    try:
+        settings.validate()
+    except SettingsError as invalid:
+        # Only a real network needs a secret, without which simulations run faster.
+        errors = [each for each in invalid.errors if "requires a cluster secret" not in each]
+        if errors:
+            raise SettingsError(errors) from None
     return settings
 
 
