@@ -262,10 +262,14 @@ async def restore_into_new_cluster(world: World) -> None:
 @event
 async def full_disk(world: World) -> None:
     eu = world.eu
-    number = eu.random.choice(eu.members).number
-    eu.nodes.disk(number, full=True)
+    machine = eu.random.choice(eu.members)
+    node = machine.node
+    eu.nodes.disk(machine.number, full=True)
     await asyncio.sleep(20.0)
-    eu.nodes.disk(number, full=False)
+    eu.nodes.disk(machine.number, full=False)
+    await asyncio.sleep(10.0)  # A sole member rebuilds the file that holds its in-memory keys.
+    if len(eu.members) == 1 and machine.node is not node:
+        eu.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
 
 
 @event

@@ -103,4 +103,4 @@ def test_a_declared_loss_excuses_only_its_own_kind(seed: int) -> None:
 def test_the_guarantees_allow_each_loss(loss: Loss) -> None:
     text = re.sub(r"\s+", " ", GUARANTEES.read_text(encoding="utf-8"))
 
-    assert loss.source in text
+    assert [each for each in loss.sources if each not in text] == []

@@ -40,8 +40,8 @@ def now() -> float:
 
 
 class _Allowance(NamedTuple):
-    source: str
-    """The words of `docs/guarantees.md` that allow the loss."""
+    sources: tuple[str, ...]
+    """The words of `docs/guarantees.md` that allow the loss, and say when."""
     findings: tuple[str, ...] = ()
     """The checks with which `microos doctor` reports it."""
 
@@ -49,13 +49,20 @@ class _Allowance(NamedTuple):
 class Loss(_Allowance, Enum):
     """Everything that a circumstance may declare."""
 
-    REQUESTS = _Allowance("The operation had no effect. | Retry later, or on another node.")
+    REQUESTS = _Allowance(("The operation had no effect.", "may or may not have taken effect"))
     """Visitors get errors."""
     IN_MEMORY_KEYS = _Allowance(
-        "if a second owner dies before the first one's replica has been rebuilt", ("data_loss",)
+        (
+            "The machine loses power | Kept | **Lost**",
+            "All three stop gracefully, in any order | Kept, but unavailable until two are back | "
+            "**Lost**",
+            "if a second owner dies before the first one's replica has been rebuilt",
+            "rebuilds it once there is space. A restart before then may lose the keys.",
+        ),
+        ("data_loss",),
     )
-    CHANGES_SINCE_BACKUP = _Allowance("**Lost** since your last backup", ("history_replaced",))
-    TASK_IDS = _Allowance("only once within what the queue remembers", ("task_ids_forgotten",))
+    CHANGES_SINCE_BACKUP = _Allowance(("**Lost** since your last backup",), ("history_replaced",))
+    TASK_IDS = _Allowance(("only once within what the queue remembers",), ("task_ids_forgotten",))
     """The IDs of finished tasks are forgotten early."""
 
 
