@@ -140,7 +140,8 @@ class PlatformEvents:
         # Even a rejection usually passes, as when the disks are nearly full for a moment, and the
         # IDs make a retry safe. A topic that has reached its quota may stay there for days, though,
         # and its events would keep failing the batches of all others.
-        full_topics = self._log.retention.quotas if isinstance(error, LimitError) else {}
+        is_quota = isinstance(error, LimitError) and not self._log.is_paused
+        full_topics = self._log.retention.quotas if is_quota else {}
         kept = [event for event in batch if event.topic not in full_topics]
         self._kernel.runtime.counters["events.platform_lost"] += len(batch) - len(kept)
         self._queue.extendleft(reversed(kept))

@@ -960,7 +960,8 @@ class RpcConnection:
                 kept.append(packed)
             elif frame.token and frame.size == NOT_CHUNKED:
                 # Later frames may refer to this one's access token, and their calls would fail
-                # without it. Given no time, the callee caches the token but rejects the call.
+                # without it. Given no time, the callee caches the token but rejects the call. A
+                # chunked call's token is never cached, and its body would never be completed.
                 kept.append(encode(replace(frame, budget_ms=0, body=b"")))
         self._frames = kept
 

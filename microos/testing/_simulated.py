@@ -16,6 +16,7 @@ import trio
 from microos._base import limits
 from microos._base.security.keyring import format_key
 from microos._base.signatures import signature_of
+from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
 from microos.service._service import Service, declared_functions
 from microos.settings import Settings
 from microos.testing._accounts import Accounts, Policy, catch_up, set_up_accounts
@@ -206,13 +207,16 @@ class _SimulatedTest:
         # The first cluster runs the simulation, which the others have joined.
         self._cluster, *self._others = self._clusters.values()
         self._loop = VirtualTimeLoop(self._cluster._sim)
-        if self._services_backend == "asyncio":
-            for each in self._clusters.values():
-                each._adapter_factory_of = lambda machine: partial(
-                    _front_end_of, machine, self._loop
-                )
-                for machine in each._machines:
-                    machine.adapter_factory = each._adapter_factory_of(machine)
+        for each in self._clusters.values():
+            each._adapter_factory_of = self._adapter_factory_of
+            for machine in each._machines:
+                machine.adapter_factory = self._adapter_factory_of(machine)
+
+    def _adapter_factory_of(self, machine: ClusterMachine) -> AdapterFactory:
+        deployed = declared_functions(machine.services or ())
+        if "trio" in (self._services_backend, self._plan.backend or _backend_of(deployed)):
+            return same_loop_adapter
+        return partial(_front_end_of, machine, self._loop)
 
     def _create(self, name: str, layout: _ClusterLayout) -> Cluster:
         earlier = list(self._clusters.values())

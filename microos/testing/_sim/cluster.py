@@ -7,7 +7,7 @@ simulated: `cluster[0]` is a real `Node`, just like one returned by `microos.ope
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import chain, permutations, product
@@ -61,8 +61,10 @@ IS_TRACED = False
 
 
 def require_async(services: Sequence[Service]) -> None:
-    """Raise `TypeError` if a service has functions that would run in threads."""
+    """Raise `TypeError` unless these are services, none of whose functions needs a thread."""
     for service in services:
+        if not isinstance(service, Service):
+            raise TypeError(f"expected each Service as a separate argument, got {service!r}")
         if not all(map(is_async, declared_functions([service]))):
             raise TypeError(
                 f"service {service.name!r} defines synchronous (`def`) functions, which cannot "
@@ -108,10 +110,10 @@ class ClusterMachine(NodeMachine):
         """The mean fsync latency, in nanoseconds."""
         self.opened = trio.Event()
         self.stop = trio.Event()
-        self.adapter_factory = cluster._adapter_factory_of(self)
-        """Creates the adapter for event handlers and leader tasks at this machine's next start."""
         self.services: Sequence[Service] | None = None
         """What `Cluster.deploy` has installed, in place of the cluster's services."""
+        self.adapter_factory = cluster._adapter_factory_of(self)
+        """Creates the adapter for event handlers and leader tasks at this machine's next start."""
         self.changes: dict[str, Any] = {}
         """This machine's setting overrides, which take effect at its next start."""
         self.is_awaited = False
@@ -245,7 +247,7 @@ class Cluster(AccountAccess):
         self._adapter_factory_of: Callable[[ClusterMachine], AdapterFactory] = lambda _: (
             same_loop_adapter
         )
-        """Returns the `adapter_factory` that a new machine starts with."""
+        """Returns the `adapter_factory` that suits a machine's services."""
 
         if fault_profile is None:
             fault_profile = FaultProfile(rare=False)  # No occasional spikes in latency.
@@ -583,7 +585,11 @@ class Cluster(AccountAccess):
             machine.memory_disk.kill()
 
     def add_machine(self) -> int:
-        """Add a machine with an empty disk, and return its number. `start` starts its node."""
+        """Add a machine with an empty disk, and return its number.
+
+        It doesn't run until you call `start` or `open`. Its node hosts the cluster's services,
+        unless you `deploy` others.
+        """
         machine = ClusterMachine(self, len(self._machines))
         self._machines.append(machine)
         return machine.number
@@ -593,14 +599,15 @@ class Cluster(AccountAccess):
 
         Args:
             number: The machine number.
-            services: The services, which must use the same async library as the cluster's first
-                ones. Without any, the node is a daemon or a script.
+            services: The services. Without any, the node is a daemon or a script.
 
         Raises:
             TypeError: If a service has synchronous (`def`) handlers.
         """
         require_async(services)
-        self._machines[number].services = services
+        machine = self._machines[number]
+        machine.services = services
+        machine.adapter_factory = self._adapter_factory_of(machine)
 
     def start(self, number: int, **changes: Any) -> None:
         """Start the node on a machine that isn't running.
@@ -615,6 +622,9 @@ class Cluster(AccountAccess):
         """
         machine = self._machines[number]
         assert not machine.running, f"node n{number} is already running"
+        for section, earlier in machine.changes.items():
+            if isinstance(earlier, Mapping) and isinstance(changes.get(section), Mapping):
+                changes[section] = {**earlier, **changes[section]}
         machine.settings(**changes)  # Invalid changes must neither persist nor fail the whole run.
         machine.changes.update(changes)
         if machine.node is not None:
@@ -665,7 +675,7 @@ class Cluster(AccountAccess):
             number: The machine number.
         """
         machine = self._machines[number]
-        assert not machine.running, f"node n{number} is already running"
+        assert not machine.running, f"stop or crash node n{number} before you erase its disk"
         machine.memory_disk = MemoryDisk()
 
     async def leave(self, number: int) -> None:

@@ -25,17 +25,14 @@ from tests.simulation.pairs.circumstances import (
     TOPOLOGIES,
     World,
 )
-from tests.simulation.pairs.sites import OperatorError, Site, release
-from tests.support.pairs.books import ENDPOINTS, Loss, now
+from tests.simulation.pairs.sites import RECOVERY, OperatorError, Site, release
+from tests.support.pairs.books import ENDPOINTS
 from tests.support.pairs.judge import Problem, judge
 from tests.support.pairs.outside import PROVIDERS
 from tests.support.shared_database import SERVERS
 
 VISITOR_INTERVAL = 0.6
 """The mean number of seconds between a site's visitors."""
-
-RECOVERY = 20.0
-"""Seconds after the last event within which visitors have to be served again."""
 
 PATIENCE = 900.0
 """Seconds that the books get to balance, which is longer than any finding lingers."""
@@ -46,7 +43,7 @@ EVENT_PAIRS = list(combinations(EVENTS, 2))
 @cache
 def _setup_rows() -> list[list[str]]:
     """Return a few combinations of setups, among which each pair of setups occurs."""
-    rows = AllPairs([TOPOLOGIES, *[(name, "") for name in SETUPS]])
+    rows = AllPairs([TOPOLOGIES, *[("", name) for name in SETUPS]])
     return [[name for name in row if name] for row in rows]
 
 
@@ -76,6 +73,9 @@ def run(
     """Return what the judge finds after some circumstances. The default is three machines."""
     if unknown := set(case) - {*TOPOLOGIES, *SETUPS, *EVENTS}:
         raise ValueError(f"{sorted(unknown)} are not among {[*TOPOLOGIES, *SETUPS, *EVENTS]}")
+    for pair, reason in NONSENSE.items():
+        if set(pair) <= set(case):
+            raise ValueError(f"{' with '.join(pair)} makes no sense: {reason}")
 
     members = 1 if "one_machine" in case else 3
     layouts = {"eu": (members,) if "daemons" in case else (members, *release(1).SERVICES)}
@@ -146,16 +146,12 @@ async def _do_business(world: World, events: list[str], seed: int) -> None:
             business.create_task(shop_at(site))
         await asyncio.sleep(5.0)
 
-        if events:
-            outage = world.eu.books.declare(Loss.REQUESTS, now())
-            async with asyncio.TaskGroup() as running:
-                for name in events:
-                    happening = running.create_task(EVENTS[name](world))
-                    # The next one starts after it, or at some point while it lasts.
-                    overlap = random.choice([None, random.uniform(0, 3), random.uniform(0, 20)])
-                    await asyncio.wait([happening], timeout=overlap)
-            await asyncio.sleep(RECOVERY)
-            outage.until = now()
+        async with asyncio.TaskGroup() as running:
+            for name in events:
+                happening = running.create_task(EVENTS[name](world))
+                # The next one starts after it, or at some point while it lasts.
+                overlap = random.choice([None, random.uniform(0, 3), random.uniform(0, 20)])
+                await asyncio.wait([happening], timeout=overlap)
 
-        await asyncio.sleep(10.0)
+        await asyncio.sleep(RECOVERY + 10.0)
         is_open = False

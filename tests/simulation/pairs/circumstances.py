@@ -3,8 +3,8 @@
 A *setup* is applied before the first customer arrives. An *event* happens while they shop, perhaps
 during another one, and must leave the machines as it found them. Both act on the site `eu`.
 
-Add one here for each feature that changes how the others behave. If it loses something, it has to
-declare that, and `Loss` lists all that the guarantees allow.
+Add one here for each feature that changes how the others behave. If it loses something, even a
+visitor's request, it has to declare that, and `Loss` lists all that the guarantees allow.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from operator import methodcaller
 from typing import Any
 
 import microos
+from microos.testing import Clusters
 from tests.simulation.pairs.sites import Machine, Site, release
 from tests.support.pairs.books import Loss, now
 from tests.support.pairs.judge import oldest_unfinished, read_records
@@ -27,8 +28,7 @@ MONTH = 31 * 86_400.0
 
 @dataclass
 class World:
-    clusters: Any
-    """The `microos.testing.Clusters`."""
+    clusters: Clusters
     sites: list[Site]
     backups_have_events: bool = False
 
@@ -176,17 +176,19 @@ async def deployment(world: World) -> None:
 
 @event
 async def power_cut(world: World) -> None:
-    async with world.eu.all_down("power cut"):
-        await asyncio.sleep(5.0)
-    await world.eu.ready()
+    with world.eu.outage():
+        async with world.eu.all_down("power cut"):
+            await asyncio.sleep(5.0)
+        await world.eu.ready()
 
 
 @event
 async def replaced_machine(world: World) -> None:
     eu = world.eu
     async with eu.runbook:
-        async with eu.random.choice(eu.members).held_down("lost disk"):
-            await asyncio.sleep(5.0)
+        with eu.outage():
+            async with eu.random.choice(eu.members).held_down("lost disk"):
+                await asyncio.sleep(5.0)
         await eu.whole()
 
 
@@ -194,25 +196,26 @@ async def replaced_machine(world: World) -> None:
 async def partition(world: World) -> None:
     eu = world.eu
     alone = eu.random.choice(eu.members).number
-    eu.nodes.partition([alone], [each.number for each in eu.machines if each.number != alone])
-    await asyncio.sleep(25.0)
-    eu.nodes.heal()
+    with eu.outage():
+        eu.nodes.partition([alone], [each.number for each in eu.machines if each.number != alone])
+        await asyncio.sleep(25.0)
+        eu.nodes.heal()
 
 
 @event
 async def pause(world: World) -> None:
     await world.eu.awake()
-    await world.eu.pause(25.0)
+    with world.eu.outage():
+        await world.eu.pause(25.0)
 
 
 @event
 async def month_off(world: World) -> None:
     async def switch_off(site: Site) -> None:
-        outage = site.books.declare(Loss.REQUESTS, now())
-        async with site.suspended(), site.all_down("stop"):
-            await asyncio.sleep(MONTH)
-        await site.ready()
-        outage.until = now() + 30.0
+        with site.outage():
+            async with site.suspended(), site.all_down("stop"):
+                await asyncio.sleep(MONTH)
+            await site.ready()
 
     await world.eu.awake()
     await asyncio.gather(*map(switch_off, world.sites))
@@ -236,10 +239,11 @@ async def _restore_after(world: World, disaster: Callable[[], Awaitable[None]]) 
         since = oldest_unfinished(site.books, records)
         backup = await site.operate(lambda node: node.backup(events=world.backups_have_events))
         lost = site.books.declare(Loss.CHANGES_SINCE_BACKUP, since)
-        await disaster()
-        await site.operate(lambda node: node.restore(backup))
-        await site.whole()
+        with site.outage():
+            await disaster()
+            await site.operate(lambda node: node.restore(backup))
         lost.until = now()
+        await site.whole()
 
 
 @event
@@ -264,9 +268,10 @@ async def full_disk(world: World) -> None:
     eu = world.eu
     machine = eu.random.choice(eu.members)
     node = machine.node
-    eu.nodes.disk(machine.number, full=True)
-    await asyncio.sleep(20.0)
-    eu.nodes.disk(machine.number, full=False)
+    with eu.outage():
+        eu.nodes.disk(machine.number, full=True)
+        await asyncio.sleep(20.0)
+        eu.nodes.disk(machine.number, full=False)
     await asyncio.sleep(10.0)  # A sole member rebuilds the file that holds its in-memory keys.
     if len(eu.members) == 1 and machine.node is not node:
         eu.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
@@ -274,26 +279,29 @@ async def full_disk(world: World) -> None:
 
 @event
 async def failing_check(world: World) -> None:
-    world.eu.provider.is_healthy = False
-    await asyncio.sleep(15.0)
-    world.eu.provider.is_healthy = True
+    with world.eu.outage():
+        world.eu.provider.is_healthy = False
+        await asyncio.sleep(15.0)
+        world.eu.provider.is_healthy = True
 
 
 @event
 async def slow_dependency(world: World) -> None:
-    world.eu.provider.latency *= 10
-    await asyncio.sleep(25.0)
-    world.eu.provider.latency /= 10
+    with world.eu.outage():
+        world.eu.provider.latency *= 10
+        await asyncio.sleep(25.0)
+        world.eu.provider.latency /= 10
 
 
 @event
 async def spike(world: World) -> None:
     """A sale brings four times what the card provider can serve. Other sites are merely busy."""
     eu, *others = world.sites
-    await asyncio.gather(
-        eu.customers.arrive(40.0, 480, ["orders.place", *["payment.quote"] * 5]),
-        *[each.customers.arrive(5.0, 60, ["payment.quote"]) for each in others],
-    )
+    with eu.outage():
+        await asyncio.gather(
+            eu.customers.arrive(40.0, 480, ["orders.place", *["payment.quote"] * 5]),
+            *[each.customers.arrive(5.0, 60, ["payment.quote"]) for each in others],
+        )
 
 
 @event

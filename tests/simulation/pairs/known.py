@@ -4,30 +4,27 @@ from __future__ import annotations
 
 from tests.support.pairs.defects import Defect
 
-# Whatever makes a site's own instances unusable for a moment sends their calls abroad.
-_FAILOVER = "peered " + "|".join([
-    *("deployment", "power_cut", "replaced_machine", "partition", "pause", "month_off"),
-    *("restore_in_place", "restore_into_new_cluster", "rotated_secret", "full_disk"),
-    *("failing_check", "slow_dependency", "spike"),
-])  # fmt: skip
+# Whatever makes a site's own instances unusable sends their calls abroad, for long or for a moment.
+_LONG_FAILOVER = "failing_check|partition"
+_FAILOVER = f"{_LONG_FAILOVER}|full_disk|power_cut|replaced_machine|month_off"
 
 DEFECTS = (
     Defect(
         "failover splits a cart",
-        needs=_FAILOVER,
-        symptoms=("missing carts", "stray carts", "missing notes", "stray notes"),
+        needs=f"peered {_FAILOVER}",
+        symptoms=("us: stray carts", "eu: missing carts", "us: stray notes", "eu: missing notes"),
         example="peered failing_check",
     ),
     Defect(
         "failover strands a charge",
-        needs=_FAILOVER,
+        needs=f"peered {_FAILOVER}|spike|slow_dependency",
         symptoms=("stray payments", "missing payments"),
         example="peered failing_check",
     ),
     Defect(
         "calls that fail over share one identity",
-        needs=_FAILOVER,
-        symptoms=("saw another's data",),
+        needs=f"peered {_LONG_FAILOVER}",
+        symptoms=("eu: saw another's data",),
         example="peered failing_check",
     ),
     Defect(

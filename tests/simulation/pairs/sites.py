@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import cache
 from math import inf
 from random import Random
@@ -19,6 +19,7 @@ from unittest.mock import patch
 
 import microos
 from microos.auth import acting_as
+from microos.testing import Cluster
 from tests.support.pairs import judge, shop
 from tests.support.pairs.books import GUEST, PASSWORD, USERS, Books, Customers, Loss, now
 from tests.support.pairs.outside import PROVIDERS
@@ -33,6 +34,9 @@ RETRY_INTERVAL = 1.0
 
 OPERATOR_ATTEMPTS = 300
 """How often they try, which outlasts any two circumstances."""
+
+RECOVERY = 20.0
+"""Seconds after an outage within which visitors have to be served again."""
 
 
 class OperatorError(Exception):
@@ -106,11 +110,10 @@ class Site:
     """A simulated cluster, its customers and its operator."""
 
     def __init__(
-        self, name: str, nodes: Any, tasks: asyncio.TaskGroup, seed: int, members: int
+        self, name: str, nodes: Cluster, tasks: asyncio.TaskGroup, seed: int, members: int
     ) -> None:
         self.name = name
         self.nodes = nodes
-        """The `microos.testing.Cluster`."""
         self.tasks = tasks
         self.random = Random(f"{seed}/{name}")
         self.books = Books()
@@ -187,6 +190,13 @@ class Site:
 
     # What the operator uses.
 
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Declare that visitors may get errors during the block, and shortly afterward."""
+        declared = self.books.declare(Loss.REQUESTS, now())
+        yield
+        declared.until = now() + RECOVERY
+
     def any_member(self) -> microos.Node:
         return self._pick(self.members)
 
@@ -249,9 +259,10 @@ class Site:
         for machine in list(self.machines):
             async with self.restarting:
                 await self.ready()
-                async with machine.held_down("stop"):
-                    change(machine)
-                await self.ready()
+                with self.outage() if self.members == [machine] else nullcontext():
+                    async with machine.held_down("stop"):
+                        change(machine)
+                    await self.ready()
 
     @asynccontextmanager
     async def all_down(self, way: Way) -> AsyncIterator[None]:

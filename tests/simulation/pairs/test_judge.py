@@ -8,6 +8,7 @@ from math import inf
 from pathlib import Path
 
 import pytest
+import trio
 
 import microos
 from tests.simulation.pairs.cases import run
@@ -39,8 +40,10 @@ async def show_another_cart(world: World) -> None:
     await carts.put_many({"ann": ["eu-bob-0"], "bob": ["eu-eve-0"], "eve": ["eu-ann-0"]})
 
 
-async def slow_down_for_good(world: World) -> None:
-    world.eu.provider.latency = 60.0
+async def slow_down_unannounced(world: World) -> None:
+    world.eu.provider.latency *= 50
+    await asyncio.sleep(15.0)
+    world.eu.provider.latency /= 50
 
 
 async def stay_unhealthy(world: World) -> None:
@@ -57,7 +60,7 @@ async def stop_the_schedule(world: World) -> None:
 
 async def fail_inside_microos(world: World) -> None:
     def broken(*arguments: object, **options: object) -> None:
-        raise AttributeError("a planted bug")
+        raise trio.WouldBlock
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(microos.kv.Bucket, "update", broken)
@@ -69,7 +72,7 @@ DAMAGE = {
     repeat_an_item: "repeated carts",
     charge_for_nothing: "stray payments",
     show_another_cart: "saw another's data",
-    slow_down_for_good: "visitors were turned away",
+    slow_down_unannounced: "visitors were turned away",
     stay_unhealthy: "doctor reports health_check",
     keep_a_lock: "first use of locks",
     stop_the_schedule: "schedule stopped",

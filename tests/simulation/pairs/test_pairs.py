@@ -17,10 +17,10 @@ from tests.support.pairs.judge import Problem
 pytestmark = pytest.mark.sim
 
 QUICK_CASES = (
-    "one_machine peered clock_step",
+    "one_machine peered policy clock_step",
     "one_machine canary deployment power_cut",
     "three_machines partition restore_in_place",
-    "daemons policy replaced_machine failing_check",
+    "daemons replaced_machine failing_check",
 )
 """The cases that `make test` runs."""
 

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import microos
-from microos import errors
 from microos.auth import acting_as
 from tests.support.pairs import shop
 from tests.support.pairs.books import PASSWORD, USERS, Books, Loss, Request, now, owner_of
@@ -389,8 +388,14 @@ async def _double(number: int) -> int:
     return 2 * number
 
 
-_EXCEPTION = re.compile(r"^[ |]*([\w.]+(?:Error|Exception))\b", re.MULTILINE)
-_ORDINARY_ERRORS = {*errors.__all__, "UndeliverableError", "ConnectionError", "TimeoutError"}
+_EXCEPTION = re.compile(r"^(?: *\| )?([\w.]+)(?::|$)", re.MULTILINE)
+"""Finds the class of each exception in a traceback, including those in a group."""
+
+_ORDINARY_ERRORS = {
+    *("UnavailableError", "NoMemberError", "NoQuorumError", "OverloadedError", "CircuitOpenError"),
+    *("RejectedError", "UnauthorizedError", "ConflictError", "LimitError", "UndeliverableError"),
+    *("UncertainError", "RemoteError", "LeaseLostError", "ConnectionError", "TimeoutError"),
+}
 
 
 def _check_tracebacks(site: Site) -> Iterator[Problem]:
@@ -398,7 +403,7 @@ def _check_tracebacks(site: Site) -> Iterator[Problem]:
     for traceback in dict.fromkeys(site.tracebacks()):
         is_in_application = f"{Path(__file__).parent.name}/" in traceback
         names = [name.rpartition(".")[2] for name in _EXCEPTION.findall(traceback)]
-        if not (is_in_application and _ORDINARY_ERRORS.issuperset(names[-1:])):
+        if not (is_in_application and names and names[-1] in _ORDINARY_ERRORS):
             yield Problem(site.name, "traceback", traceback)
 
 

@@ -38,7 +38,6 @@ def simulate(seed: int, layouts: Any) -> Callable[[Callable[[Clusters], Awaitabl
 
 async def problems(world: Clusters) -> dict[tuple[str, str, str], Finding]:
     findings = await world["eu"][0].monitor.findings(test_network=True)
-    # The simulator gives each machine's clock an offset.
     findings = [each for each in findings if each.level != "info"]
     return {(each.check, each.subject, each.level): each for each in findings}
 

@@ -134,6 +134,8 @@ def test_events_wait_while_their_node_rejects_writes(monkeypatch: pytest.MonkeyP
 def test_events_wait_while_the_disk_is_nearly_full() -> None:
     async def scenario(cluster: Cluster) -> None:
         await form_cluster(cluster)
+        # Having a quota is no reason to drop a topic's events.
+        await cluster[0].events.retention(quotas={"microos.config.changed": 10_000_000})
         disk = cluster.machines[0].memory_disk
         photos = cluster[0].events.topic("photo.taken", bytes)
         await photos.publish_many([bytes(40_000)] * 10)

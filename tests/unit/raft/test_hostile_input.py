@@ -129,7 +129,8 @@ def test_bogus_messages_from_a_learner_or_a_stranger_break_no_invariant(
             if message is None or isinstance(message, ProposeRequest):
                 continue
             has_leader = member.core.has_active_leader(network.now) and member.core.leader != "x"
-            if not has_leader and isinstance(message, AppendRequest | InstallSnapshot):
+            is_replication = isinstance(message, AppendRequest | InstallSnapshot)
+            if sender == "x" and is_replication and not has_leader:
                 continue
             member.core.receive(message, NodeId(sender), network.now)
             network.turn(member)

@@ -727,6 +727,17 @@ def test_a_token_outlives_the_call_that_expired_before_it_was_sent() -> None:
     assert pair.deliver_to_a() == []
 
 
+def test_a_chunked_call_that_expired_before_it_was_sent_leaves_no_frame() -> None:
+    pair = Pair()
+    body = bytes(2 * limits.RPC_CHUNK)
+    pair.a.core.call("s.f", body, deadline=100.01, now=100.0, token="token")
+
+    failure = failed(pair.wake(pair.a, 100.02))
+
+    assert type(failure.error) is UnavailableError
+    assert not pair.a.core.take(100.02)
+
+
 def test_a_token_is_sent_again_if_its_frame_could_not_be_sent() -> None:
     pair = Pair()
     pair.a.core.call("s.f", b"", deadline=101.0, now=100.0, token="token")

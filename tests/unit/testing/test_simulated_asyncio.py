@@ -301,3 +301,34 @@ async def test_synchronous_handlers_cannot_be_deployed(nodes: testing.Cluster) -
 
     with pytest.raises(TypeError, match="synchronous"):
         nodes.deploy(0, service)
+    with pytest.raises(TypeError, match="separate argument"):
+        nodes.deploy(0, [service])  # type: ignore[arg-type]
+
+
+napper = microos.Service("napper")
+
+
+@napper.rpc
+async def nap() -> None:
+    await trio.sleep(1.0)
+
+
+@seeded_cluster(1)
+async def test_a_trio_service_can_be_deployed_to_a_daemon(nodes: testing.Cluster) -> None:
+    await nodes.stop(0)
+    nodes.deploy(0, napper)
+    await nodes.open(0)
+    await nodes.ready()
+
+    await nodes[0].call(microos.remote("napper.nap", returns=None))
+
+
+@seeded_cluster(1)
+async def test_overrides_of_one_section_add_up(nodes: testing.Cluster) -> None:
+    await nodes.stop(0)
+    await nodes.open(0, task={"result_ttl": 77.0})
+    await nodes.stop(0)
+    await nodes.open(0, task={"remembered_ids": 5})
+
+    settings = nodes._machines[0].settings().task
+    assert (settings.result_ttl, settings.remembered_ids) == (77.0, 5)
