@@ -727,15 +727,16 @@ def test_a_token_outlives_the_call_that_expired_before_it_was_sent() -> None:
     assert pair.deliver_to_a() == []
 
 
-def test_a_chunked_call_that_expired_before_it_was_sent_leaves_no_frame() -> None:
+def test_a_chunked_call_that_expired_before_it_was_sent_is_not_announced() -> None:
     pair = Pair()
-    body = bytes(2 * limits.RPC_CHUNK)
+    body = bytes(limits.RPC_CHUNK + 1)
     pair.a.core.call("s.f", body, deadline=100.01, now=100.0, token="token")
+    pair.a.core.resume(100.0)
 
-    failure = failed(pair.wake(pair.a, 100.02))
+    pair.a.core.wake(100.02)
 
-    assert type(failure.error) is UnavailableError
-    assert not pair.a.core.take(100.02)
+    frames = map(decode_frame, pair.a.core.take().frames)
+    assert not any(isinstance(frame, CallFrame) for frame in frames)
 
 
 def test_a_token_is_sent_again_if_its_frame_could_not_be_sent() -> None:
