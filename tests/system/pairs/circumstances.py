@@ -97,7 +97,7 @@ async def reload(site: Site, engine: Engine) -> None:
 async def outage(site: Site, engine: Engine) -> None:
     """The engine crashes, and comes back with what it has on disk."""
     failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
-    if not engine.is_durable:
+    if not engine.is_durable:  # "A restart loses everything", says `docs/guides/engines.md`.
         site.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
     for server in engine.servers:
         server.stop()

@@ -198,9 +198,11 @@ class Site:
 
     def tracebacks(self) -> list[str]:
         """Return the tracebacks of all processes, which inherit the server's output."""
-        entries = _LOG_ENTRY.split(self._log.read_text(errors="replace"))
-        starts = [(entry, entry.find("Traceback (most recent call last)")) for entry in entries]
-        return [entry[start:].strip() for entry, start in starts if start >= 0]
+        tracebacks = []
+        for entry in _LOG_ENTRY.split(self._log.read_text(errors="replace")):
+            if (start := entry.find("Traceback (most recent call last)")) >= 0:
+                tracebacks.append(entry[start:].replace("\n    ", "\n").strip())  # Logs indent it.
+        return tracebacks
 
     # What the operator uses.
 
