@@ -25,6 +25,7 @@ from microos._kernel.formation.join import ClusterFinder
 from microos._kernel.readiness import NodeReadiness
 from microos._kernel.statistics import names_of
 from microos.errors import (
+    ConflictError,
     MicroosError,
     NoQuorumError,
     RejectedError,
@@ -199,6 +200,7 @@ class EpochMonitor:
             NoQuorumError: If a majority doesn't respond in time. Nothing has changed.
             UncertainError: If the state was replaced, but this node didn't become ready in time,
                 or too few voters followed it.
+            ConflictError: If another voter has replaced the state first.
             RejectedError: If this node isn't a voter. Nothing has changed.
             RemoteProtocolError: If the chunks are invalid. Nothing has changed.
         """
@@ -218,7 +220,19 @@ class EpochMonitor:
         state_machines.time = max(state_machines.time, time)
         on_replaced()
 
+        is_superseded = False
+
         async def open_next() -> OpenLog:
+            # This is retried for as long as our disk is full, so the operator may have given up and
+            # restored on another voter. That one has chosen the same number for its epoch, and
+            # neither of us would ever follow the other, so we join it instead.
+            nonlocal is_superseded
+            while others := sorted(self._moved_on(old_voters, old_cluster)):
+                if theirs := await self._ask_for_later_epoch(others[0], old_cluster):
+                    is_superseded = True
+                    return await self._files.join(InitialCluster(old_cluster.id, theirs))
+                await self._clock.sleep_until(self._clock.now() + FOLLOWED_POLL_INTERVAL)
+
             await self._parts.state_machines.save_files()  # The new snapshot refers to them.
             epoch = max(state_machines.epoch, after) + 1
             return await self._files.begin_epoch(epoch, state_machines)
@@ -232,12 +246,16 @@ class EpochMonitor:
             raise UncertainError(
                 f"the cluster state was replaced, but this node is {error}"
             ) from error
+        if is_superseded:
+            raise ConflictError(
+                "this backup was not restored, because another node has restored one meanwhile"
+            )
 
         # The other voters take up to a second to notice the new epoch. Until enough of them have
         # left the old one, it goes on acknowledging writes, all of which are lost. Our caller may
         # well write next, through any node, so we only return once it has no majority left.
         while True:
-            moved = {self._parts.local.node_id, *self._finder.in_later_epoch(old_cluster)}
+            moved = {self._parts.local.node_id, *self._moved_on(old_voters, old_cluster)}
             behind = [node_id for node_id in old_voters if node_id not in moved]
             if len(behind) < majority(len(old_voters)):
                 return
@@ -245,10 +263,16 @@ class EpochMonitor:
                 names = names_of(self._parts.members.all())
                 voter_names = ", ".join(sorted(names.get(node_id, node_id) for node_id in behind))
                 raise UncertainError(
-                    f"the cluster state was replaced, but {voter_names} may still accept changes, "
-                    "which will be lost when they follow; check that they can reach this node"
+                    f"the cluster state was replaced on this node, but not yet on {voter_names}, "
+                    "whose changes until then will be lost; check their disks and their links to "
+                    "this node, and don't restore on one of them, which would split the cluster"
                 )
             await self._clock.sleep_until(min(deadline, self._clock.now() + FOLLOWED_POLL_INTERVAL))
+
+    def _moved_on(self, voters: Sequence[NodeId], cluster: InitialCluster) -> set[NodeId]:
+        """Return those of an epoch's other voters that announce a later one."""
+        moved = set(self._finder.in_later_epoch(cluster)).intersection(voters)
+        return moved - {self._parts.local.node_id}
 
     def _require_voter(self, configuration: Configuration) -> None:
         node_id = self._parts.local.node_id

@@ -29,6 +29,7 @@ from tests.simulation.pairs.sites import RECOVERY, OperatorError, Site, release
 from tests.support.pairs.books import ENDPOINTS
 from tests.support.pairs.judge import Problem, judge
 from tests.support.pairs.outside import PROVIDERS
+from tests.support.pairs.shop import REMINDER_DELAY
 from tests.support.shared_database import SERVERS
 
 VISITOR_INTERVAL = 0.6
@@ -144,7 +145,7 @@ async def _do_business(world: World, events: list[str], seed: int) -> None:
     async with asyncio.TaskGroup() as business:
         for site in world.sites:
             business.create_task(shop_at(site))
-        await asyncio.sleep(5.0)
+        await asyncio.sleep(REMINDER_DELAY + 5.0)  # By then, the first orders are complete.
 
         async with asyncio.TaskGroup() as running:
             for name in events:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from operator import methodcaller
 from typing import Any
@@ -20,8 +19,9 @@ from typing import Any
 import microos
 from microos.testing import Clusters
 from tests.simulation.pairs.sites import Machine, Site, release
-from tests.support.pairs.books import Loss, now
-from tests.support.pairs.judge import oldest_unfinished, read_records
+from tests.support.pairs.books import USERS, Loss, now
+from tests.support.pairs.judge import prepare_for_restore
+from tests.support.pairs.shop import FORBIDDEN_BUCKET
 
 MONTH = 31 * 86_400.0
 
@@ -80,8 +80,8 @@ async def peered(world: World) -> None:
 
 OLD_LIMITS = {
     "microos._base.limits.EVENT_GROUPS_MAX": 8,
-    "microos._base.limits.SERIES_MAX": 16,
-    "microos._base.telemetry.durations.SERIES_MAX": 16,
+    "microos._base.limits.SERIES_MAX": 12,
+    "microos._base.telemetry.durations.SERIES_MAX": 12,
     # A member's table then costs as much with 25 entries as it otherwise does with 800.
     "microos._kernel.membership.directory.THROTTLE_ABOVE": 10,
     "microos._kernel.membership.directory.THROTTLE_PER_MEMBER": 0.01,
@@ -154,6 +154,7 @@ async def policy(world: World) -> None:
     await rules.allow("orders.*", scope="customer")
     for resource in ("kv.*/*", "db.*/*", "lock.*/*", "event.*/*", "config.*/*", "task.*/*"):
         await rules.allow(resource, scope="staff")
+    await rules.deny(f"kv.write/{FORBIDDEN_BUCKET}", priority=1)
     await rules.set_mode("enforce")
 
 
@@ -235,10 +236,8 @@ async def clock_step(world: World) -> None:
 async def _restore_after(world: World, disaster: Callable[[], Awaitable[None]]) -> None:
     site = world.eu
     async with site.runbook:
-        records = await site.retry(lambda: read_records(site.any_shop()))
-        since = oldest_unfinished(site.books, records)
+        lost = await site.retry(lambda: prepare_for_restore(site.books, site.any_shop()))
         backup = await site.operate(lambda node: node.backup(events=world.backups_have_events))
-        lost = site.books.declare(Loss.CHANGES_SINCE_BACKUP, since)
         with site.outage():
             await disaster()
             await site.operate(lambda node: node.restore(backup))
@@ -248,7 +247,15 @@ async def _restore_after(world: World, disaster: Callable[[], Awaitable[None]]) 
 
 @event
 async def restore_in_place(world: World) -> None:
-    await _restore_after(world, partial(asyncio.sleep, 8.0))
+    async def delete_carts(node: microos.Node) -> None:
+        await node.kv.bucket("carts", list[str], durable=True).delete_many(USERS)
+
+    async def make_a_mistake() -> None:
+        await asyncio.sleep(4.0)
+        await world.eu.retry(lambda: delete_carts(world.eu.any_shop()))
+        await asyncio.sleep(4.0)
+
+    await _restore_after(world, make_a_mistake)
 
 
 @event

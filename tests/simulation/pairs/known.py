@@ -45,7 +45,7 @@ DEFECTS = (
         symptoms=(
             *("unhandled events", "doctor reports consumer_lag", "missing payments"),
             *("missing parcels", "missing points", "missing mails", "missing reminders"),
-            "missing copies",
+            *("missing refunds", "missing copies"),
         ),
         example="backups_with_events restore_into_new_cluster",
     ),

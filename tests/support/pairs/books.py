@@ -7,7 +7,7 @@ nothing else. A request's ID, such as `eu-ann-17`, names the site and the user t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import count
@@ -73,6 +73,8 @@ class DeclaredLoss:
     loss: Loss
     since: float
     until: float = inf
+    unfinished: Collection[str] = ()
+    """The IDs of earlier requests whose work was still going on at the start of the period."""
 
 
 @dataclass
@@ -110,8 +112,9 @@ class Books:
             inf if request.outcome == "uncertain" and loss is not Loss.REQUESTS else request.ended
         )
         return any(
-            each.loss is loss and each.since <= ended and request.started <= each.until
+            request.id in each.unfinished or (each.since <= ended and request.started <= each.until)
             for each in self.losses
+            if each.loss is loss
         )
 
 

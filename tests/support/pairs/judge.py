@@ -18,7 +18,16 @@ from typing import NamedTuple, Protocol
 import microos
 from microos.auth import acting_as
 from tests.support.pairs import shop
-from tests.support.pairs.books import PASSWORD, USERS, Books, Loss, Request, now, owner_of
+from tests.support.pairs.books import (
+    PASSWORD,
+    USERS,
+    Books,
+    DeclaredLoss,
+    Loss,
+    Request,
+    now,
+    owner_of,
+)
 
 POLL_INTERVAL = 5.0
 """Seconds between the first inspections. Later ones are further apart."""
@@ -142,9 +151,10 @@ async def read_records(node: microos.Node) -> Records:
         file("orders", order_id, order.customer)
     for item, user in ((await node.config.read_latest("adverts")).value or {}).items():
         file("adverts", item, user)
-    for name in ("payments", "parcels", "mails", "reminders", "copies"):
-        bucket = node.kv.bucket(name, str, durable=True)
-        records[name] = [key async for key, state in bucket.scan() if state == "done"]
+    async for order_id, state in node.kv.bucket("payments", str, durable=True).scan():
+        records["payments" if state == "done" else "refunds"].append(order_id)
+    for name in ("parcels", "mails", "reminders", "copies"):
+        records[name] = await node.kv.bucket(name, str, durable=True).list_keys()
 
     # Retention removes older ticks, and each cluster does that in its own time.
     ticks = await node.events.search("stock.taken", limit=1000, reverse=True)
@@ -157,22 +167,27 @@ async def read_records(node: microos.Node) -> Records:
 def _effects(request: Request) -> tuple[str, ...]:
     """Return the records that hold a request's ID once all of its work is done."""
     records = RECORDS_BY_ENDPOINT[request.endpoint]
-    if request.endpoint == "orders.place" and shop.is_deliverable(request.id):
-        return records + RECORDS_OF_A_DELIVERY
-    return records
+    if request.endpoint != "orders.place":
+        return records
+    return records + (RECORDS_OF_A_DELIVERY if shop.is_deliverable(request.id) else ("refunds",))
 
 
-def oldest_unfinished(books: Books, records: Records) -> float:
-    """Return the start of the oldest request that a backup might catch halfway.
+async def prepare_for_restore(books: Books, node: microos.Node) -> DeclaredLoss:
+    """Declare what restoring a backup loses, just before it is taken. Set `until` afterward.
 
-    The database isn't in the backup, so an order whose event has yet to be relayed is lost.
+    That includes the orders that it catches halfway, because it has neither the database with its
+    outbox nor, by default, the events.
     """
-    starts = [now()]
-    for request in books.requests:
-        is_finished = all(request.id in records[name] for name in _effects(request))
-        if request.id in records["orders"] and not is_finished:
-            starts.append(request.started)
-    return min(starts)
+    since = now()
+    records = await read_records(node)
+    lost = books.declare(Loss.CHANGES_SINCE_BACKUP, since)
+    lost.unfinished = {
+        request.id
+        for request in books.requests
+        if request.endpoint == "orders.place"
+        and not all(request.id in records[name] for name in _effects(request))
+    }
+    return lost
 
 
 def _balance(site: Site, records: Records) -> Iterator[Problem]:
@@ -208,7 +223,15 @@ def _balance(site: Site, records: Records) -> Iterator[Problem]:
             else:
                 allowed["copies"].add(request.id)
 
-    for name in ("carts", "notes", "adverts", "orders", *RECORDS_OF_A_DELIVERY, "copies"):
+    for name in (
+        "carts",
+        "notes",
+        "adverts",
+        "orders",
+        *RECORDS_OF_A_DELIVERY,
+        "refunds",
+        "copies",
+    ):
         found = Counter(records[name])
         differences = {
             "missing": required[name] - set(found),
@@ -341,8 +364,25 @@ class _Newcomer:
             assert await bucket.get("uses") == 1
 
     async def use_locks(self, node: microos.Node) -> None:
-        async with node.sync.lock(f"points-{USERS[0]}"):
-            pass
+        holders = 0
+
+        async def hold() -> None:
+            nonlocal holders
+            async with node.sync.lock(f"points-{USERS[0]}"):
+                holders += 1
+                await asyncio.sleep(0.5)
+                assert holders == 1, "the lock has two holders"
+                holders -= 1
+
+        await asyncio.gather(hold(), hold())
+
+    async def use_rules(self, node: microos.Node) -> None:
+        try:
+            await node.kv.bucket(shop.FORBIDDEN_BUCKET, str).put("key", "value")
+        except microos.UnauthorizedError:
+            assert node.auth.policy.mode == "enforce", "a write was denied without a policy"
+        else:
+            assert node.auth.policy.mode != "enforce", "the policy isn't enforced"
 
     async def use_config(self, node: microos.Node) -> None:
         await node.config.set("newcomer", 1)

@@ -35,6 +35,9 @@ logger = log.get("shop")
 
 REMINDER_DELAY = 10.0
 
+FORBIDDEN_BUCKET = "vault"
+"""If a site enforces a policy, it lets nobody write to this."""
+
 
 def durable(name: str) -> Bucket[str]:
     return microos.current_node().kv.bucket(name, str, durable=True)

@@ -11,7 +11,7 @@ from microos import Node
 from microos._base.security.keyring import format_key
 from microos.auth._rejections import INTERVAL
 from microos.config._config import ConfigVersion
-from microos.errors import RejectedError, UnavailableError, UncertainError
+from microos.errors import ConflictError, RejectedError, UnavailableError, UncertainError
 from microos.settings import Settings
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.unit.kernel.load import disturb
@@ -172,7 +172,41 @@ def test_a_restore_that_the_other_voters_have_missed_is_uncertain() -> None:
             cluster.partition([0], [1, 2])
 
         cluster.start_soon(cut_off_when_replaced)
-        with pytest.raises(UncertainError, match="n1, n2 may still accept changes"):
+        with pytest.raises(UncertainError, match="not yet on n1, n2"):
             await cluster[0].restore(backup, timeout=10.0)
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.parametrize("timeout", [5.0, 60.0])
+def test_a_restore_that_waits_for_disk_space_yields_to_a_later_one(timeout: float) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 60.0)
+        backups = []
+        for release in ("first", "second"):
+            await cluster[0].config.set("release", release)
+            backups.append(await cluster[0].backup())
+        stuck = (cluster.leader() + 1) % 3
+        other = (stuck + 1) % 3
+        await cluster.sleep(1.0)
+        cluster.disk(stuck, full=True)
+
+        async def restore_in_vain() -> None:
+            with pytest.raises(UncertainError if timeout < 10.0 else ConflictError):
+                await cluster[stuck].restore(backups[0], timeout=timeout)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(restore_in_vain)
+            await cluster.sleep(10.0)
+            await cluster[other].restore(backups[1])
+            await cluster.sleep(5.0)
+            cluster.disk(stuck, full=False)
+        await cluster.ready()
+
+        await cluster[other].config.set("limit", 5)
+        for node in cluster.nodes:
+            assert (await node.config.read_latest("release")).value == "second"
+            assert (await node.config.read_latest("limit")).value == 5
 
     run_cluster(scenario, 3)
