@@ -15,7 +15,7 @@ from math import inf
 from pathlib import Path
 
 from tests.support.pairs.books import VISITOR_PATIENCE, Loss, now
-from tests.support.pairs.judge import oldest_unfinished, read_records
+from tests.support.pairs.judge import prepare_for_restore
 from tests.support.servers.caches import running_cache, running_redis_cluster
 from tests.support.servers.databases import Server, running
 from tests.support.servers.kafka import running_kafka
@@ -110,9 +110,8 @@ async def outage(site: Site, engine: Engine) -> None:
 @event
 async def restore(site: Site, engine: Engine) -> None:
     """Something has damaged the data, so it is taken back to a backup with events."""
-    since = oldest_unfinished(site.books, await site.operate(read_records))
+    lost = await site.operate(lambda node: prepare_for_restore(site.books, node))
     await site.command("backup", "--events", "backup")
-    lost = site.books.declare(Loss.CHANGES_SINCE_BACKUP, since)
     await asyncio.sleep(4.0)
     async with site.reloading:  # The operator sees a deployment through first.
         failing = site.books.declare(Loss.REQUESTS, now())
