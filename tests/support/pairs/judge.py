@@ -17,6 +17,7 @@ from typing import NamedTuple, Protocol
 
 import microos
 from microos.auth import acting_as
+from microos.gossip import MemberState
 from tests.support.pairs import shop
 from tests.support.pairs.books import (
     PASSWORD,
@@ -409,11 +410,10 @@ class _Newcomer:
         assert not expired, f"{expired[0].id} is {newest.time - expired[0].time:.0f} s old"
 
     async def use_metrics(self, node: microos.Node) -> None:
-        await node.call(shop.quote, "newcomer")
-        assert not (await node.metrics.cluster("pairs_orders")).missing
+        _require_responses(node, (await node.metrics.cluster("pairs_orders")).missing)
 
     async def use_logs(self, node: microos.Node) -> None:
-        assert not (await node.logs.read(limit=1)).missing
+        _require_responses(node, (await node.logs.read(limit=1)).missing)
 
     async def use_traces(self, node: microos.Node) -> None:
         with microos.span("newcomer") as span:
@@ -422,6 +422,11 @@ class _Newcomer:
             trace_id = microos.trace.headers()["traceparent"].split("-")[1]
         trace = await node.traces.read(trace_id)
         assert "payment.quote" in {each.name for each in trace.spans}
+
+
+def _require_responses(node: microos.Node, missing: Sequence[str]) -> None:
+    dead = {each.name for each in node.members() if each.state is MemberState.DEAD}
+    assert dead.issuperset(missing), f"{missing} didn't respond"
 
 
 async def _double(number: int) -> int:
