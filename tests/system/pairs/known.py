@@ -33,6 +33,7 @@ DEFECTS = (
         symptoms=(
             *("unhandled events", "doctor reports consumer_lag", "missing payments"),
             *("missing parcels", "missing points", "missing mails", "missing reminders"),
+            "missing refunds",
         ),
         example="uvicorn redis sqlite restore reload pause",
     ),
