@@ -18,7 +18,7 @@ from microos.db._backend import BUILTIN_BACKENDS
 from tests.simulation.pairs.circumstances import (
     EVENTS,
     MONTH,
-    NONSENSE,
+    EXCLUDED_PAIRS,
     OLD_LIMITS,
     OLD_SETTINGS,
     SETUPS,
@@ -57,7 +57,9 @@ def case_for(events: tuple[str, str], seed: int) -> list[str]:
     rows = _setup_rows()
     first = seed + sum(map(list(EVENTS).index, events))
     cases = ([*rows[(first + skipped) % len(rows)], *events] for skipped in range(len(rows)))
-    return next(case for case in cases if not any(set(pair) <= set(case) for pair in NONSENSE))
+    return next(
+        case for case in cases if not any(set(pair) <= set(case) for pair in EXCLUDED_PAIRS)
+    )
 
 
 def replay_command(case: Collection[str], seed: int) -> str:
@@ -74,7 +76,7 @@ def run(
     """Return what the judge finds after some circumstances. The default is three machines."""
     if unknown := set(case) - {*TOPOLOGIES, *SETUPS, *EVENTS}:
         raise ValueError(f"{sorted(unknown)} are not among {[*TOPOLOGIES, *SETUPS, *EVENTS]}")
-    for pair, reason in NONSENSE.items():
+    for pair, reason in EXCLUDED_PAIRS.items():
         if set(pair) <= set(case):
             raise ValueError(f"{' with '.join(pair)} makes no sense: {reason}")
 

@@ -47,7 +47,7 @@ SETUPS: dict[str, Circumstance] = {}
 
 EVENTS: dict[str, Circumstance] = {}
 
-NONSENSE = {
+EXCLUDED_PAIRS = {
     ("one_machine", "partition"): "there is no link to cut",
     ("one_machine", "replaced_machine"): "nothing is left, which is `restore_into_new_cluster`",
 }

@@ -9,7 +9,7 @@ from itertools import combinations
 import pytest
 
 from tests.simulation.pairs.cases import EVENT_PAIRS, case_for, replay_command, run
-from tests.simulation.pairs.circumstances import EVENTS, NONSENSE, SETUPS, TOPOLOGIES
+from tests.simulation.pairs.circumstances import EVENTS, EXCLUDED_PAIRS, SETUPS, TOPOLOGIES
 from tests.simulation.pairs.known import DEFECTS
 from tests.support.pairs.defects import Defect, conclude, is_known
 from tests.support.pairs.judge import Problem
@@ -73,5 +73,5 @@ def test_every_seed_combines_every_two_circumstances(offset: int, seed: int) -> 
     covered = {frozenset(pair) for case in cases for pair in combinations(case, 2)}
 
     pairs = set(map(frozenset, combinations([*TOPOLOGIES, *SETUPS, *EVENTS], 2)))
-    left_out = set(map(frozenset, [*NONSENSE, *combinations(TOPOLOGIES, 2)]))
+    left_out = set(map(frozenset, [*EXCLUDED_PAIRS, *combinations(TOPOLOGIES, 2)]))
     assert covered == pairs - left_out
