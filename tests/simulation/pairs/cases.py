@@ -17,8 +17,8 @@ from microos._base.exceptions import leaves_of
 from microos.db._backend import BUILTIN_BACKENDS
 from tests.simulation.pairs.circumstances import (
     EVENTS,
-    MONTH,
     EXCLUDED_PAIRS,
+    MONTH,
     OLD_LIMITS,
     OLD_SETTINGS,
     SETUPS,
