@@ -621,7 +621,7 @@ class Node(NodeHandle):
             NoQuorumError: If a quorum of voters didn't respond in time. Nothing was changed.
             UncertainError: If the data was replaced, but this node didn't become ready again in
                 time, or the other voters didn't follow it.
-            ConflictError: If another node has restored a backup meanwhile, which has prevailed.
+            ConflictError: If this node was held up, and has followed another node's restore.
             RejectedError: If `data` is not a valid backup or fails authentication
                 (`unauthenticated`), or if this node is not a voter. Nothing was changed.
         """

@@ -200,7 +200,7 @@ class EpochMonitor:
             NoQuorumError: If a majority doesn't respond in time. Nothing has changed.
             UncertainError: If the state was replaced, but this node didn't become ready in time,
                 or too few voters followed it.
-            ConflictError: If another voter has replaced the state first.
+            ConflictError: If another voter has begun an epoch while this node couldn't.
             RejectedError: If this node isn't a voter. Nothing has changed.
             RemoteProtocolError: If the chunks are invalid. Nothing has changed.
         """
@@ -225,12 +225,14 @@ class EpochMonitor:
         async def open_next() -> OpenLog:
             # This is retried for as long as our disk is full, so the operator may have given up and
             # restored on another voter. That one has chosen the same number for its epoch, and
-            # neither of us would ever follow the other, so we join it instead.
+            # neither of us would ever follow the other, so we join it instead. That only helps if
+            # we can see it, which is why the errors below advise against such a restore.
             nonlocal is_superseded
             while others := sorted(self._moved_on(old_voters, old_cluster)):
-                if theirs := await self._ask_for_later_epoch(others[0], old_cluster):
-                    is_superseded = True
-                    return await self._files.join(InitialCluster(old_cluster.id, theirs))
+                for node_id in others:
+                    if theirs := await self._ask_for_later_epoch(node_id, old_cluster):
+                        is_superseded = True
+                        return await self._files.join(InitialCluster(old_cluster.id, theirs))
                 await self._clock.sleep_until(self._clock.now() + FOLLOWED_POLL_INTERVAL)
 
             await self._parts.state_machines.save_files()  # The new snapshot refers to them.
@@ -244,7 +246,8 @@ class EpochMonitor:
             await self._readiness.wait_ready(deadline - self._clock.now())
         except NoQuorumError as error:
             raise UncertainError(
-                f"the cluster state was replaced, but this node is {error}"
+                f"the cluster state was replaced, but this node is {error}; the restore takes "
+                "effect as soon as it recovers, so don't restore on another node meanwhile"
             ) from error
         if is_superseded:
             raise ConflictError(

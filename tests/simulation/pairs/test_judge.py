@@ -67,7 +67,7 @@ async def fail_inside_microos(world: World) -> None:
         await asyncio.sleep(5.0)
 
 
-DAMAGE = {
+DAMAGE: dict[Circumstance, str] = {
     lose_a_note: "missing notes",
     repeat_an_item: "repeated carts",
     charge_for_nothing: "stray payments",

@@ -28,6 +28,9 @@ PROVIDER_LATENCY = 0.8
 PATIENCE = 180.0
 """Seconds that the books get to balance. Retries back off for a minute, and findings linger."""
 
+CASE_TIMEOUT = 600.0
+"""Seconds after which a case that hangs is ended."""
+
 BUSY_MACHINE = ("doctor reports cpu_starved", "doctor reports slow_disk")
 """The symptoms that describe the machine that runs the test, rather than the site."""
 
@@ -114,7 +117,7 @@ async def _run(
 ) -> list[Problem]:
     problems: list[Problem] = []
     try:
-        async with site.running():
+        async with site.running(), asyncio.timeout(CASE_TIMEOUT):
             await site.start_newsletter()
             await _do_business(site, engine, schedule)
             await site.finish_newsletter()

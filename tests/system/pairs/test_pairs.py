@@ -17,16 +17,23 @@ from tests.system.pairs.known import DEFECTS
 from tests.system.pairs.sites import SERVERS
 
 
+ALONE = ("gunicorn reload", "uvicorn reload", "uvicorn redis outage", "gunicorn restore")
+"""In the covering array, these events have partners whose known defects would hide their own."""
+
+
 class KnownDefectError(Exception):
     """A defect's example has shown its symptom, and nothing unknown."""
 
 
 def cases() -> list[Any]:
-    """Return the covering array and the examples of the known defects, each only once."""
-    examples = [defect.example.split() for defect in DEFECTS]
-    parameters = []
+    """Return the covering array, `ALONE` and the examples of the known defects, each only once."""
+    examples = [each.split() for each in (*ALONE, *[defect.example for defect in DEFECTS])]
+    parameters: list[Any] = []
     for case in {frozenset(each): each for each in (*covering_array(), *examples)}.values():
-        marks = [pytest.mark.java] if "kafka" in case else []
+        # A case mostly waits, so two run at a time. Three would starve each other of CPU time.
+        marks = [pytest.mark.xdist_group(f"real-pairs-{len(parameters) % 2}")]
+        if "kafka" in case:
+            marks.append(pytest.mark.java)
         if names := [defect.name for defect in DEFECTS if defect.example.split() == case]:
             marks.append(pytest.mark.xfail(strict=True, raises=KnownDefectError, reason=names[0]))
         parameters.append(pytest.param(case, id="-".join(case), marks=marks))
@@ -39,6 +46,7 @@ def cases() -> list[Any]:
 @pytest.mark.parametrize("case", cases())
 def test_the_shop_survives(case: list[str], seed: int) -> None:
     # With the patience of the operator and the judge, a failure can take longer than other tests.
+    # Exiting would leave the servers running, so a case gives up by itself before that.
     faulthandler.dump_traceback_later(900.0, exit=True, file=sys.__stderr__ or sys.stderr)
     expected = [defect for defect in DEFECTS if defect.example.split() == case]
     in_order = bool(expected)
