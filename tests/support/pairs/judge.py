@@ -438,7 +438,8 @@ _EXCEPTION = re.compile(r"^(?: *\| )?([\w.]+)(?::|$)", re.MULTILINE)
 
 _ORDINARY_ERRORS = {
     *("UnavailableError", "NoMemberError", "NoQuorumError", "OverloadedError", "CircuitOpenError"),
-    *("RejectedError", "UnauthorizedError", "ConflictError", "LimitError", "UndeliverableError"),
+    *("RejectedError", "UnauthorizedError", "ConflictError", "LimitError"),
+    *("UndeliverableError", "RefundedError"),
     *("UncertainError", "RemoteError", "LeaseLostError", "ConnectionError", "TimeoutError"),
 }
 

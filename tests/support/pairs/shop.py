@@ -81,12 +81,16 @@ async def quote(item: str) -> list[str]:
     return []
 
 
-@payment.rpc(idempotent=True)
+class RefundedError(microos.RejectedError):
+    """The charge has come too late, as when a restore revives a checkout that has been undone."""
+
+
+@payment.rpc(idempotent=True, raises=[RefundedError])
 async def charge(order_id: str) -> None:
     await card_provider().request()
     state = await durable("payments").update(order_id, lambda old: old or "done", initial="")
     if state == "undone":
-        raise microos.ConflictError(f"the order {order_id!r} has been refunded")
+        raise RefundedError(f"the order {order_id!r} has been refunded")
 
 
 @payment.task
@@ -168,7 +172,7 @@ async def start_checkout(order: Order) -> None:
     await microos.current_node().tasks.enqueue(checkout, order, id=f"checkout-{order.id}")
 
 
-@orders.task(raises=[UndeliverableError])
+@orders.task(raises=[UndeliverableError, RefundedError])
 async def checkout(order: Order) -> None:
     task = microos.current_task()
     await task.on_failure("refund", refund, order.id)
