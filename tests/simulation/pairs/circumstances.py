@@ -314,7 +314,8 @@ async def spike(world: World) -> None:
 @event
 async def rotated_secret(world: World) -> None:
     eu = world.eu
-    old, new = eu.nodes.settings.secret, "bmV3IHNlY3JldCBvZiB0aGUgc2hvcCdzIGNsdXN0ZXI="
+    old = eu.nodes.settings.secret
+    new = "bmV3IHNlY3JldCBvZiB0aGUgc2hvcCdzIGNsdXN0ZXI="
     async with eu.runbook:
         for secret in (f"{old},{new}", f"{new},{old}", new):
             await eu.restart_in_turn(lambda each: each.settings.update(secret=secret))  # noqa: B023
