@@ -441,7 +441,11 @@ class EventFailures:
 
     async def _republish(self, retry: _Retry, group: str, letters: Sequence[StoredEvent]) -> int:
         """Retry a group's dead letters, and return how many of them this call has resolved."""
-        # A deleted group has no state to update, so each of its steps counts as accepted.
+        # A deleted group has no state to update, so each of its steps counts as accepted. But a
+        # node that is still catching up can read the dead letters of a group that it doesn't know
+        # yet, and would then republish even those that have been skipped.
+        if group not in self._state_machine.groups:
+            await self._kernel.log.barrier(timeout=retry.timeout)
         is_tracked = group in self._state_machine.groups
 
         async def mark(state: DeadLetterState, positions: Sequence[int]) -> Sequence[int]:

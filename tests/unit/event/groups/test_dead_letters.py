@@ -174,3 +174,28 @@ def test_an_event_can_be_skipped_after_its_dead_letter_was_rejected() -> None:
         assert mailer.handled == [2]
 
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
+
+
+def test_a_node_that_has_yet_to_learn_of_a_group_retries_none_of_its_skipped_letters() -> None:
+    mailer = Mailer(1, {1: 1})
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events = cluster[0].events
+        await events.topic("order.placed").publish(1)
+        await cluster.sleep(2.0)
+        [letter] = await events.dead_letters("mailer")
+        assert await events.skip("mailer", letter.id)
+
+        # A large state takes the client much longer to receive than the dead letter does.
+        await cluster[0].config.set("ballast", "x" * 900_000)
+        cluster.throttle(1, 500_000)
+        cluster.deploy(1)
+        await cluster.open(1, client=True)
+        await cluster.sleep(0.3)
+        retried = await cluster[1].events.retry("order.placed", timeout=30.0)
+
+        await cluster.sleep(2.0)
+        assert (retried, mailer.handled) == (0, [])
+
+    run_cluster(scenario, 2, seeds=1, first=1, services=lambda _: [mailer.service])
