@@ -47,7 +47,8 @@ DEFECTS = (
             *("missing parcels", "missing points", "missing mails", "missing reminders"),
             *("missing refunds", "missing copies"),
         ),
-        example="backups_with_events restore_into_new_cluster",
+        # The policy restarts the shop. Its first sessions might share their IDs with new ones.
+        example="one_machine policy backups_with_events restore_into_new_cluster",
     ),
     Defect(
         "abandoned groups block new ones",
