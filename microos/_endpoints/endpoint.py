@@ -83,6 +83,8 @@ class TypedContract:
     """False for the declaration of a service's own handler."""
     stands_for_task: bool | None = None
     """Whether a stub is that of a task, or None if it may be either called or enqueued."""
+    cluster: str | None = None
+    """The cluster that `in_cluster` has named for a stub's calls."""
     takes_secrets = False
     """Whether the type of a parameter is known to contain a secret, such as a `SecretStr`."""
     positions: Mapping[str, float] | None = None

@@ -18,6 +18,7 @@ The short form declares only the result type, so type checkers accept any argume
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from copy import copy
 from functools import wraps
 from types import CoroutineType
 from typing import Any, Generic, ParamSpec, TypeVar, overload
@@ -374,6 +375,40 @@ def remote(
     )
     contract.stands_for_task = task
     return RemoteStream(contract) if is_stream else Remote(contract)
+
+
+def in_cluster(cluster: str, callee: F) -> F:
+    """Return a stub whose calls go to one cluster, as if each of them had the option `cluster`.
+
+    Use it where there is no place for that option: to call a generated client's function directly,
+    or as the function of a saga's step. `Node.call` takes it too.
+
+    Args:
+        cluster: The name of a peering, or this cluster's own label to rule out a failover.
+        callee: A stub from `microos.remote`, or a handler declared with `Service.rpc`.
+
+    Raises:
+        TypeError: If `callee` is neither. Tasks don't cross between clusters.
+
+    Example:
+        >>> stock = microos.Service("stock")
+        >>> @stock.rpc
+        ... async def count(item: str) -> int:
+        ...     return 5
+        >>> count_here = microos.in_cluster(node.cluster, count)
+        >>> await node.call(count_here, "book")
+        5
+    """
+    require_str("cluster", cluster)
+    contract = copy(contract_of(callee))
+    contract.cluster = cluster
+    contract.stands_for_task = False
+
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        return _call_stub(call, arguments, keywords)
+
+    setattr(call, DECLARATION, contract)
+    return call  # type: ignore[return-value]
 
 
 def contract_of(callee: object) -> TypedContract:

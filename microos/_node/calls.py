@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from msgspec.structs import replace
+
 from microos._base.values import Codec, codec_of
 from microos._endpoints.endpoint import BoundContract, JsonContract, TypedContract
 from microos._endpoints.remote import CallOptions
@@ -63,6 +65,8 @@ class CallStarter:
             keywords: The keyword arguments for the handler, without the call's options.
             assumed_options: The names of the keywords that `take_options` assumed to be options.
         """
+        if contract.cluster is not None:
+            options = self._with_cluster(contract.cluster, options)
         front_end = current_front_end.get()
         if front_end is not None and front_end.is_blocking:
             # A thread passes a stream as a plain iterator, but the call needs an async one.
@@ -81,6 +85,15 @@ class CallStarter:
         if items_to_send is None and not contract.yields:
             return self._call_unary(contract, values, options)
         return self._call_streaming(contract, values, items_to_send, options)
+
+    def _with_cluster(self, cluster: str, options: CallOptions) -> CallOptions:
+        """Add a stub's cluster to a call's options, unless they name one themselves."""
+        timeout, key, selector = options
+        selector = selector or InstanceSelector()
+        if selector.cluster is None:
+            is_own = cluster == self._kernel.settings.cluster
+            selector = replace(selector, cluster="" if is_own else cluster)
+        return timeout, key, selector
 
     def start_json(
         self,

@@ -72,6 +72,7 @@ from microos.sync._state_machine import LockStateMachine
 from microos.task._assignments import AssignmentFeed
 from microos.task._audit import TaskAuditor
 from microos.task._cron_ticker import schedule_tasks
+from microos.task._current import is_in_saga
 from microos.task._delayed_events import DelayedEventPublisher, DelayedEvents
 from microos.task._inspector import TaskInspector
 from microos.task._results import TaskResults
@@ -162,6 +163,7 @@ def build_features(
         always_spread=always_spread_endpoints(services),
         adapter=front_ends.application,
         has_state=kernel.readiness.has_state.is_set,
+        is_in_saga=is_in_saga,
     )
     catalog.on_change(routing.update_registered)
     router = Router(routing)
@@ -203,7 +205,7 @@ def build_features(
     buckets, kv = _build_store(kernel)
 
     # Background tasks.
-    task_store = TaskStore(kernel, front_ends)
+    task_store = TaskStore(kernel, front_ends, routing.import_rule)
     task_inspector = TaskInspector(task_store, locks, discovery)
     task_auditor = TaskAuditor(kernel)
     tasks = Tasks(task_store, TaskResults(task_store), task_inspector)
@@ -250,7 +252,7 @@ def build_features(
     history = History(kernel, buckets, catalog)
 
     # Health, which comes last because it reads most of the other features.
-    inventory = Inventory(kernel, catalog)
+    inventory = Inventory(kernel, catalog, peering.import_rules)
     health_reports = HealthReports(
         kernel,
         discovery,

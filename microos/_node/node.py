@@ -306,7 +306,7 @@ class Node(NodeHandle):
             version: Only call instances of this version.
             labels: Only call instances that have all of these labels.
             cluster: Only call the cluster that the peering with this name leads to. Pass this
-                cluster's own label to keep the call from crossing to another one.
+                cluster's own label to keep the call from failing over to another one.
             fallback: What to do if no selected instance is usable: fail (`"none"`, the default), or
                 call another instance (`"any"`).
 

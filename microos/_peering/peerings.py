@@ -22,6 +22,7 @@ from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.calls.broadcast import call_all
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
+from microos._peering.import_rules import ImportRules
 from microos._peering.state_machine import AddPeering, Peering, PeeringStateMachine, RemovePeering
 from microos._peering.status import PeeringStatus
 from microos.auth._driver import AuthDriver
@@ -85,7 +86,8 @@ class Peerings:
         self._is_running = False
 
         self.state_machine = PeeringStateMachine()
-        kernel.state_machines.register(self.state_machine, lambda event: self._assign())
+        self.import_rules = ImportRules(kernel, self.state_machine, routing)
+        kernel.state_machines.register(self.state_machine, self._peerings_changed)
         kernel.state_machines.keep_last_known(self.state_machine)
         kernel.state_machines.add_audit_trail(lambda: self.state_machine.audit)
         kernel.telemetry.add_cluster_metrics("peerings", self._collect_metrics)
@@ -197,6 +199,10 @@ class Peerings:
 
     # Running the peerings.
 
+    def _peerings_changed(self, event: object) -> None:
+        self.import_rules.update()
+        self._assign()
+
     async def _start(self) -> None:
         self._is_running = True
         self._assign()
@@ -287,6 +293,7 @@ def _summarize(peering: Peering, reports: list[_MemberReport]) -> PeeringStatus:
         lag=min([each.lag for each in reports if each.lag is not None], default=None),
         lost_at=max([each.lost_at for each in reports], default=0.0) or None,
         age=max([each.age for each in reports], default=0.0),
+        failover=peering.failover,
     )
 
 

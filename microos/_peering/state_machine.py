@@ -24,6 +24,8 @@ class Peering(msgspec.Struct, frozen=True, array_like=True):
     topics: tuple[str, ...]
     ca: str = ""
     """The certificates to trust, in PEM format, or an empty string for the system's."""
+    failover: tuple[str, ...] = ()
+    """Those of the `services` that are stateless, so that their calls may fail over."""
 
     def __repr__(self) -> str:
         return f"<Peering {self.name}>"
@@ -41,16 +43,30 @@ class RemovePeering(msgspec.Struct, frozen=True, array_like=True, tag=2):
     context: AuditContext
 
 
+class RecordProvided(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Records that this cluster provides some of the services that it imports."""
+
+    services: tuple[str, ...]
+
+
+class ForgetProvided(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    service: str
+
+
+Command = AddPeering | RemovePeering | RecordProvided | ForgetProvided
+
+
 class PeeringsChanged(msgspec.Struct, frozen=True):
-    """A peering was added, replaced or removed."""
+    """A command has changed the state."""
 
 
 class _PeeringsState(msgspec.Struct, frozen=True, array_like=True):
     peerings: tuple[Peering, ...] = ()
     audit: AuditSnapshot | None = None
+    provided: tuple[str, ...] = ()
 
 
-class PeeringStateMachine(TypedStateMachine[AddPeering | RemovePeering, bool, _PeeringsState]):
+class PeeringStateMachine(TypedStateMachine[Command, bool, _PeeringsState]):
     """The peerings. A command's result says whether one with that name existed before."""
 
     number = NUMBER
@@ -62,34 +78,48 @@ class PeeringStateMachine(TypedStateMachine[AddPeering | RemovePeering, bool, _P
     def load(self, state: _PeeringsState) -> None:
         self.peerings = {each.name: each for each in state.peerings}
         self.audit = AuditTrail(limits.PEERING_AUDIT_RECORDS, state.audit)
+        self.provided = frozenset(state.provided)
+        """The imported services that this cluster has provided too (`import_rules.py`)."""
 
     def dump(self) -> _PeeringsState:
-        return _PeeringsState(tuple(self.peerings.values()), self.audit.snapshot())
+        peerings = tuple(self.peerings.values())
+        return _PeeringsState(peerings, self.audit.snapshot(), tuple(sorted(self.provided)))
+
+    def imported_services(self) -> set[str]:
+        return {service for each in self.peerings.values() for service in each.services}
 
     def check(self) -> None:
         assert len(self.peerings) <= limits.PEERINGS_MAX
+        assert self.provided <= self.imported_services()
         self.audit.check()
 
     def execute(
         self,
-        command: AddPeering | RemovePeering,
+        command: Command,
         session: SessionId,
         stamp: CommandStamp,
         events: list[object],
     ) -> bool:
         position = pack_position(stamp.epoch, stamp.index)
-        if isinstance(command, AddPeering):
+        existed = False
+        if isinstance(command, RecordProvided):
+            self.provided |= frozenset(command.services)
+        elif isinstance(command, ForgetProvided):
+            self.provided -= {command.service}
+        elif isinstance(command, AddPeering):
             new = command.peering
             self._require_room(new)
             existed = new.name in self.peerings
             self.peerings[new.name] = new
-            details = " ".join([*new.urls, *new.services, *new.topics])
+            failover = [f"failover={each}" for each in new.failover]
+            details = " ".join([*new.urls, *new.services, *new.topics, *failover])
             self.audit.append(command.context.record(position, "add peering", new.name, details))
         else:
             existed = self.peerings.pop(command.name, None) is not None
             if existed:
                 record = command.context.record(position, "remove peering", command.name, "")
                 self.audit.append(record)
+        self.provided &= self.imported_services()
         events.append(PeeringsChanged())
         return existed
 

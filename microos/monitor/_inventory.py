@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.types import NodeId, SessionId
 from microos._kernel.kernel import Kernel
+from microos._peering.import_rules import ImportRules
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._instance import Instance
 from microos.discovery._record import is_internal
@@ -245,7 +246,7 @@ class ObservedLoss(msgspec.Struct, frozen=True):
 class Inventory:
     """Compares the inventory with what gossip reports as running."""
 
-    def __init__(self, kernel: Kernel, catalog: ServiceCatalog) -> None:
+    def __init__(self, kernel: Kernel, catalog: ServiceCatalog, imports: ImportRules) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._catalog = catalog
@@ -258,6 +259,20 @@ class Inventory:
         kernel.state_machines.register(self.state_machine, self._inventory_changed)
         catalog.on_change(self._instances_changed)
         kernel.state_machines.on_history_replaced(self._history_replaced)
+
+        self._imports = imports
+        imports.is_known_here = self._is_hosted
+        self.on_change(imports.update)
+
+    def _is_hosted(self, service: str) -> bool:
+        """Return whether this cluster's nodes host a service, or have and it isn't forgotten.
+
+        Registered servers don't count. They take no calls, so they mustn't keep any from crossing.
+        """
+        entry = self._known.get(service)
+        if entry is not None and not entry.quota:
+            return True
+        return any(not each.is_registered for each in self._catalog.own_instances(service))
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the inventory or the running instances change."""
@@ -434,13 +449,17 @@ class Inventory:
                 f"instances first (`microos services {service}` lists them)",
                 reason="needed",
             )
-        if all(outage.name != service for outage in self.service_outages()):
+        is_down = any(outage.name == service for outage in self.service_outages())
+        # After a restore, only the peerings may remember that the service used to run here.
+        if not is_down and service not in self._imports.provided:
             raise RejectedError(
                 f"there is no service named {service!r}; `microos services` lists the services",
                 reason="unknown_endpoint",
             )
         self.losses.pop(service, None)
+        # In the other order, nodes would find the service in the inventory and record it again.
         await self._forget(ForgetOutage("service", service), timeout / 2)
+        await self._imports.forget(service, timeout / 2)
 
     async def forget_node(self, node: str, timeout: float) -> None:
         """Remove a dead node from the inventory and from gossip. See `Monitor.forget_node`."""

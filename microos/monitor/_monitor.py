@@ -151,7 +151,8 @@ class Monitor(Handle):
     async def forget_service(self, service: str, *, timeout: float = 5.0) -> None:
         """Stop listing a retired service as down. It is remembered again if it ever returns.
 
-        If the call is cancelled, the service may or may not have been forgotten.
+        If a peering imports the service, its calls go to the other cluster from now on. If the call
+        is cancelled, the service may or may not have been forgotten.
 
         Args:
             service: The service name.

@@ -45,6 +45,13 @@ def _problems(peering: PeeringStatus, snapshot: ClusterSnapshot) -> Iterator[tup
             f"run `microos doctor` in cluster {name}",
         )
 
+    failovers = [each for node in snapshot.nodes for each in node.symptoms.failovers]
+    if services := sorted({service for service, cluster in failovers if cluster == name}):
+        yield (
+            f"is taking calls to {format_names(services)}, which are failing over",
+            f"find out why our own instances don't take them: `microos health {services[0]}`",
+        )
+
     lag = peering.lag or 0.0
     if lag >= snapshot.thresholds.consumer_delay and peering.state != "down":
         yield (

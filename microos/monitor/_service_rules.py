@@ -53,8 +53,9 @@ def _check_outages(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             problem = f"service {name} is down"
             if outage.last_node:
                 problem += f"; its last instance ran on {outage.last_node}"
-            if clusters := snapshot.clusters_serving(name):
-                problem += f"; its calls go to cluster {format_names(clusters)}"
+            failover = {each.name for each in snapshot.peerings if name in each.failover}
+            if clusters := [each for each in snapshot.clusters_serving(name) if each in failover]:
+                problem += f"; its calls can fail over to cluster {format_names(clusters)}"
             yield Finding(
                 "service_down",
                 "critical",

@@ -49,6 +49,9 @@ REPORTED_EVENTS = {
 which each is reported.
 """
 
+FAILOVER_WINDOW = 30.0
+"""Seconds for which a call that has failed over is reported."""
+
 ATTEMPTS_MIN = 3
 """The number of failed handshakes after which a host counts as trying persistently."""
 
@@ -86,6 +89,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """The config paths whose values don't have the type that the application declares."""
     is_stale: bool = False
     """Whether the node has fallen behind the Raft log, or hasn't caught up with it yet."""
+    failovers: Annotated[tuple[tuple[str, str], ...], _Bounded] = ()
+    """Each service whose calls have recently failed over, and the cluster that they went to."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -122,6 +127,7 @@ def collect_symptoms(
         chunk_read_error="" if events is None else events.read_error,
         invalid_config=config_values.invalid_paths()[:ITEMS_MAX],
         is_stale=kernel.log.is_stale,
+        failovers=tuple(routing.failovers(clock.now() - FAILOVER_WINDOW)[:ITEMS_MAX]),
     )
 
 

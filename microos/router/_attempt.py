@@ -69,6 +69,9 @@ def begin_attempt(
     # `place` is empty in our own region, and otherwise names another region or cluster.
     if candidate.place:
         candidate.distance = service.distance(candidate.place)
+        is_named = selector is not None and selector.cluster == instance.cluster
+        if instance.cluster and service.import_rule.home == "" and not is_named:
+            service.failed_over_at[instance.cluster] = now
     number = service.balancer.sent(candidate, endpoint.averages, now)
     backlog = endpoint.averages.backlogs[node_id]
     if endpoint.outliers.probations:

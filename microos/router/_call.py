@@ -26,7 +26,7 @@ import msgspec
 
 from microos._base import shared_state
 from microos._base.exceptions import is_overload, is_raised_as
-from microos._base.security.access import Authorizer, actor
+from microos._base.security.access import Authorizer, actor, current_identity
 from microos._base.telemetry.durations import SpanDurations, is_mismatch
 from microos._base.telemetry.log_record import safe_str
 from microos._base.telemetry.span import CANCELLED
@@ -50,11 +50,11 @@ from microos.router._middleware import (
     filter_middleware,
 )
 from microos.router._retry import lacks_endpoint, never_started, refuses_repeats
-from microos.router._selection import OWN_CLUSTER, InstanceSelector
-from microos.router._service import NO_NODES
+from microos.router._selection import OWN_CLUSTER, InstanceSelector, confined_to
+from microos.router._service import NO_NODES, RoutedService
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
-from microos.rpc.messages import JSON, REPEATABLE, ResponseFrame
+from microos.rpc.messages import JSON, REPEATABLE, SAGA, ResponseFrame
 from microos.rpc.metadata import Metadata
 
 MARGIN_MIN = 0.002
@@ -81,6 +81,7 @@ class DispatchContext(msgspec.Struct, frozen=True):
     recorder: SpanRecorder
     durations: SpanDurations
     tags: SplitTags
+    is_in_saga: Callable[[], bool]
 
 
 class UndecodedResult(msgspec.Struct):
@@ -175,10 +176,11 @@ class CallDispatcher:
         endpoint = shared.endpoints.get(name)
         if endpoint is None or not endpoint.service.was_known:
             endpoint = await self._look_up_in_node(name)
-        fallback = shared.timeout
-        if streams is not None:
-            fallback = inf
-            selector = _selector_for_stream(endpoint, selector)
+        flags = contract.flags
+        handler = current_deadline.get()
+        if shared.is_in_saga() or (handler is not None and handler.is_in_saga):
+            flags |= SAGA
+        fallback = shared.timeout if streams is None else inf
         usual_timeout = contract.timeout or endpoint.default_timeout(selector, fallback)
         if timeout is None:
             timeout = usual_timeout
@@ -188,7 +190,6 @@ class CallDispatcher:
         span = shared.recorder.span("call", name, durations=shared.durations)
         service = endpoint.service.name
         access_token = self._access.token_for(service)
-        flags = contract.flags
         if actor.get() is not None:
             # This is an admin command, which must not inherit the permissions of our service.
             flags |= command_flags()
@@ -197,6 +198,8 @@ class CallDispatcher:
         )
         call._selector = selector
         call._streams = streams
+        user = current_identity()
+        call._may_fail_over = not flags & SAGA and (user is None or user.is_service)
         # Someone else has chosen the deadline if an inherited one leaves less than half of our
         # timeout, or if the call is in JSON, which means that it comes from a gateway's client.
         is_imposed = deadline < now + timeout / 2 or bool(flags & JSON)
@@ -350,6 +353,7 @@ class CallDispatcher:
         may_have_run = call.attempt > 0 and call._may_have_run  # Middleware may proceed twice.
         with shared_state.lock:
             service.budget.record_call(now)
+            _restrict_clusters(call, service)
             if service.splits:
                 call._selector = endpoint.select(call._selector, call.key, tags)
             unsafe = endpoint.not_idempotent if may_have_run and call.idempotent else NO_NODES
@@ -421,6 +425,8 @@ class CallDispatcher:
         # Leave the decision to the policy. The candidates and the budget are shared by all threads.
         now = self._scheduler.now()
         with shared_state.lock:
+            if call._may_have_run:
+                call._stay_in_cluster(endpoint.service.has_imports)
             selected = endpoint.selected(call._selector)
             has_untried = any(each.node_id not in retry_state.nodes for each in selected)
             delay = retry_state.next_delay(
@@ -594,25 +600,37 @@ class CallDispatcher:
                 hedges.send(now)
 
 
-def _selector_for_stream(
-    endpoint: RoutedEndpoint, selector: InstanceSelector | None
-) -> InstanceSelector | None:
-    """Keep a streaming call away from imported instances, or raise if there are no others."""
-    # Our own cluster's name is "" here.
-    clusters = {each.cluster for each in endpoint.service.instances.values()}
-    if not any(clusters):
-        return selector
-    if "" not in clusters or (selector is not None and selector.cluster):
-        raise NoMemberError(
-            f"{endpoint.name} was not sent, because a stream can't cross to another cluster; run "
-            "an instance in this one",
-            reason="none_usable",
-        )
-    if selector is None:
-        return OWN_CLUSTER
-    # The fallback, which applies if no selected instance is usable, must stay in our cluster too.
-    fallback = None if selector.fallback is None else OWN_CLUSTER
-    return msgspec.structs.replace(selector, cluster="", fallback=fallback)
+def _restrict_clusters(call: OutgoingCall, service: RoutedService) -> None:
+    """Narrow a call's selector, so that its next attempt can't go where it would mean otherwise.
+
+    This runs before each attempt, because the service's instances and its rule can change.
+
+    Raises:
+        NoMemberError: If that leaves no cluster.
+    """
+    if call._may_have_run:
+        call._stay_in_cluster(service.has_imports)
+    if not service.has_imports:
+        return
+    rule = service.import_rule
+    selector = call._selector
+    is_named = selector is not None and bool(selector.cluster)
+
+    if call._streams is not None:
+        if is_named or rule.home != "":
+            raise NoMemberError(
+                f"{call.endpoint} was not sent, because a stream can't cross to another cluster; "
+                "run an instance in this one",
+                reason="none_usable",
+            )
+        call._selector = confined_to("", selector)
+    elif rule.failover and not call._may_fail_over:
+        if selector is None or not is_named:
+            call._selector = confined_to("", selector)
+        elif selector.fallback is not None:
+            # The caller has chosen that cluster, but its fallback mustn't lead to a third one.
+            fallback = confined_to("", selector.fallback)
+            call._selector = msgspec.structs.replace(selector, fallback=fallback)
 
 
 def _is_hedge_due(encoded: EncodedCall, newest: RoutedAttempt, now: float) -> bool:
@@ -644,6 +662,7 @@ def _route_retry(encoded: EncodedCall, failure: MicroosError, now: float) -> Rou
     was_shed = is_overload(failure)
     choose = endpoint.choose_with_room if was_shed or retry_state.has_spilled else endpoint.choose
     try:
+        _restrict_clusters(call, endpoint.service)
         candidate = choose(now, call.key, call._selector, retry_state.nodes, declined)
     except MicroosError as error:
         if retry_state.last is not None:

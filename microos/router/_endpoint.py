@@ -143,9 +143,7 @@ class RoutedEndpoint:
         """Instances that rejected the endpoint as unknown, keyed by node ID. Each entry is dropped
         when the instance's announcement changes.
         """
-        self.candidates = self._find_candidates()
-        """The instances that may serve the endpoint. Read-only."""
-        self._read_options()
+        self._find_candidates()
         self._has_warned_of_stub = False
 
         # The policy, and what `set_policy` rebuilds when it changes.
@@ -197,14 +195,32 @@ class RoutedEndpoint:
 
     # Tracking which instances serve the endpoint.
 
-    def _find_candidates(self) -> tuple[Candidate, ...]:
-        """Return the instances that may serve the endpoint.
+    def _find_candidates(self) -> None:
+        """Decide which instances may get which calls, and read what they declare."""
+        service = self.service
+        everywhere = service.balancer.candidates
+        allowed = everywhere
+        only_by_name: list[Candidate] = []
+        if service.has_imports:
+            allows = service.import_rule.allows
+            allowed = tuple([c for c in everywhere if allows(service.instances[c.node_id].cluster)])
+            for cluster, group in service.by_cluster(everywhere).items():
+                if not allows(cluster):
+                    only_by_name += self._serving(tuple(group))
+
+        self.default_candidates = self._serving(allowed)
+        """The instances for a call that doesn't name another cluster. Read-only."""
+        self.candidates = self.default_candidates + tuple(only_by_name)
+        """All instances that may serve the endpoint. Read-only."""
+        self._read_options()
+
+    def _serving(self, all_candidates: tuple[Candidate, ...]) -> tuple[Candidate, ...]:
+        """Return those of some instances that may serve the endpoint.
 
         Normally these are the instances that announce the endpoint. If no instance announces it,
         the endpoint may be internal, so the candidates are all instances that haven't already
         responded with `unknown_endpoint`.
         """
-        all_candidates = self.service.balancer.candidates
         instances = self.service.instances
         possible = [each for each in all_candidates if self._may_serve(instances[each.node_id])]
         eligible = [each for each in possible if each.node_id not in self._unimplemented]
@@ -243,8 +259,7 @@ class RoutedEndpoint:
         self._unimplemented = {
             node: each for node, each in self._unimplemented.items() if instances.get(node) == each
         }
-        self.candidates = self._find_candidates()
-        self._read_options()
+        self._find_candidates()
         self.broken.keep_only(self.service.places)
         self._broken_if_confined.keep_only(self.service.places)
         for node in removed:
@@ -258,19 +273,18 @@ class RoutedEndpoint:
         """Mark an instance as not serving the endpoint until its announcement changes."""
         if self.service.instances.get(instance.node) == instance:
             self._unimplemented[instance.node] = instance
-            self.candidates = self._find_candidates()
-            self._read_options()
+            self._find_candidates()
 
     @property
     def is_missing(self) -> bool:
         """Whether every instance has rejected the endpoint as unknown."""
-        return all(candidate.node_id in self._unimplemented for candidate in self.candidates)
+        return all(each.node_id in self._unimplemented for each in self.default_candidates)
 
     def missing_endpoint_error(self) -> RejectedError:
         """Return the error to raise when no instance serves the endpoint."""
-        names = sorted(
-            {name for each in self.service.instances.values() for name in each.endpoints}
-        )
+        instances = self.service.instances
+        asked = [instances[each.node_id] for each in self.default_candidates] or instances.values()
+        names = sorted({name for each in asked for name in each.endpoints})
         listed = ", ".join(map(repr, names[:NAMES_MAX])) or "none advertised"
         advice = _suggestion(self.function, names) or f"available endpoints: {listed}"
         return RejectedError(
@@ -293,7 +307,7 @@ class RoutedEndpoint:
         }
         """The nodes that must not get a call which may have run already."""
         # Only our own cluster's instances set a call's defaults, unless it has none.
-        usual = (self._options.get(node) for node in self._usual_nodes(self.candidates))
+        usual = (self._options.get(node) for node in self._usual_nodes(self.default_candidates))
         self._usual_options = [each for each in usual if each is not None]
         timeouts = tuple(dict.fromkeys(each.timeout for each in self._usual_options))
         self._timeouts = timeouts or (None,)  # None stands for the caller's own default.
@@ -448,9 +462,9 @@ class RoutedEndpoint:
             broken = self.broken_for(selector).draw_avoided(now)
         is_degraded = service.unhealthy or self._unhealthy_circuits or avoided
         usable: Sequence[Candidate]
-        if self.candidates and not (is_restricted or is_degraded):
+        if self.default_candidates and not (is_restricted or is_degraded):
             # This is the common case, in which there is nothing to rule out or to raise.
-            usable = self.candidates
+            usable = self.default_candidates
             penalties = NO_PENALTIES
         else:
             if avoided and selector is not None and self._must_fall_back(selector, avoided):
@@ -661,19 +675,18 @@ class RoutedEndpoint:
         The result is empty only if all usable instances have declined the call. For the arguments
         and the errors, see `choose`.
         """
-        if not self.candidates:
-            self.service.missed_at = now  # The monitor reports services that calls fail to find.
-            raise self._no_instance_error()
-
         if selector is None:
-            selected = self.candidates
+            selected = self.default_candidates
         else:
             selector = self._selector_or_fallback(selector, now, tried, declined)
             selected = self.selected(selector)
             if (selector.split or selector.is_binding) and len(self.service.places) > 1:
                 selected += self._imported_beyond_split(selector, now, tried, obstacle)
-            if not selected:
+        if not selected:
+            if selector is not None and self._has_instances_for(selector):
                 raise self._no_match_error(selector)
+            self.service.missed_at = now  # The monitor reports services that calls fail to find.
+            raise self._no_instance_error()
 
         # Circuits come before the remaining filters, because panic mode depends on what fraction
         # of a cluster's selected instances have an open one.
@@ -711,7 +724,13 @@ class RoutedEndpoint:
         if any(each.node_id not in tried and not obstacle(each) for each in usable):
             return ()
         instances = self.service.instances
-        return tuple([each for each in self.candidates if instances[each.node_id].cluster])
+        return tuple([each for each in self.default_candidates if instances[each.node_id].cluster])
+
+    def _has_instances_for(self, selector: InstanceSelector) -> bool:
+        """Return whether it is the selector's fault if a call has no instance."""
+        if selector.cluster == "":
+            return "" in self.service.by_cluster(self.candidates)
+        return bool(self.candidates if selector.cluster else self.default_candidates)
 
     def _selector_or_fallback(
         self,
@@ -804,7 +823,11 @@ class RoutedEndpoint:
         return others or candidates
 
     def _no_instance_error(self) -> NoMemberError:
-        if self.service.instances:  # `_may_serve` has ruled them all out.
+        rule = self.service.import_rule
+        has_own = any(not each.cluster for each in self.service.instances.values())
+        if rule.providers and not (rule.home or has_own):
+            return rule.no_instance_error(self.service.name)
+        if has_own:  # `_may_serve` has ruled them all out.
             name = self.service.name
             problem = "are all critical" if self.function == "*" else "serve no RPC endpoints"
             return NoMemberError(
@@ -818,6 +841,12 @@ class RoutedEndpoint:
                 f"no instance of service {self.service.name!r} is known yet, because this node is "
                 f"{AWAITING_STATE}; {advice}",
                 reason="none_usable" if self.service.was_known else "unknown_service",
+            )
+        if self.service.instances:  # They are all imported.
+            return NoMemberError(
+                f"service {self.service.name!r} has no instance in this cluster, and its peering "
+                "doesn't take this request or is just being changed; run `microos peering list`",
+                reason="none_usable",
             )
         if self.service.was_known:
             return NoMemberError(
@@ -840,9 +869,10 @@ class RoutedEndpoint:
     def selected(self, selector: InstanceSelector | None) -> tuple[Candidate, ...]:
         """Return the candidates that match a selector."""
         if selector is None:
-            return self.candidates
+            return self.default_candidates
         instances = self.service.instances
-        return tuple(each for each in self.candidates if selector.includes(instances[each.node_id]))
+        candidates = self.candidates if selector.cluster else self.default_candidates
+        return tuple(each for each in candidates if selector.includes(instances[each.node_id]))
 
     def _no_match_error(self, selector: InstanceSelector) -> NoMemberError:
         if selector.is_binding:

@@ -23,6 +23,7 @@ class Demotion(IntEnum):
     """The reasons for deprioritizing an instance, most severe first."""
 
     LACKS_ENDPOINT = auto()
+    NO_FAILOVER = auto()
     CIRCUIT_OPEN = auto()
     UNREACHABLE = auto()
     CRITICAL = auto()
@@ -247,6 +248,9 @@ def _placement_demotions(
         if share < 0.5:
             subject = f"label {rule}" if "=" in rule else "this version"
             yield Demotion.SMALL_SHARE, f"{subject} receives {100 * share:g}% of traffic"
+
+    if not service.import_rule.allows(instance.cluster):
+        yield Demotion.NO_FAILOVER, f"only gets calls with cluster={instance.cluster!r}"
 
     if candidate.place == HOME:
         if service.near is not None and instance.zone != service.zone:

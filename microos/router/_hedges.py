@@ -128,6 +128,7 @@ class HedgedRequest:
         for attempt in unanswered:
             tried[attempt.node_id] = False
         declined = retry_state.declined | endpoint.not_idempotent
+        call._stay_in_cluster(endpoint.service.has_imports)
         for node_id in endpoint.full_nodes(now):
             if node_id not in declined:
                 tried.setdefault(node_id, True)
@@ -146,10 +147,6 @@ class HedgedRequest:
         is_critical = endpoint.service.unhealthy.get(candidate.node_id) == "critical"
         is_failing = endpoint.outliers.is_known_to_fail(candidate.node_id)
         if (is_critical or is_failing) and not is_last_resort:
-            return None
-        # So is another cluster, which would otherwise get every slow call of a healthy instance.
-        cluster = endpoint.service.instances[candidate.node_id].cluster
-        if cluster not in ("", self._request.attempt.instance.cluster) and not is_last_resort:
             return None
         return candidate
 

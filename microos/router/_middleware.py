@@ -38,7 +38,7 @@ from microos._kernel.calls.incoming import NO_METADATA
 from microos._kernel.calls.outgoing import CallerStreams
 from microos.discovery._instance import Instance
 from microos.errors import MicroosError, _causes
-from microos.router._selection import InstanceSelector
+from microos.router._selection import InstanceSelector, confined_to
 from microos.rpc.messages import REPEATABLE
 
 KINDS = ("call", "attempt", "handler")
@@ -163,6 +163,10 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """The latest `RoutedAttempt`."""
     _is_peering: bool = False
     """Whether the call comes from another cluster."""
+    _may_fail_over: bool = False
+    """False for a user's call, whose identity wouldn't cross, and for a saga's, whose compensation
+    would run in a cluster that has never seen the step.
+    """
     _split_entry: str | None = None
     """The call's encoded tags (`_tags.py`), or None to pass on the trace's baggage unchanged."""
 
@@ -187,6 +191,15 @@ class OutgoingCall(msgspec.Struct, eq=False):
     @property
     def _may_have_run(self) -> bool:
         return self._attempts_started > 0 or self._was_hedged
+
+    def _stay_in_cluster(self, has_imports: bool) -> None:
+        """Keep further attempts in the cluster of the latest one, because that may have started.
+
+        An idempotent handler recognizes a repetition by its own cluster's data. In another one, it
+        would charge the customer again.
+        """
+        if self.instance is not None and (has_imports or self.instance.cluster):
+            self._selector = confined_to(self.instance.cluster, self._selector)
 
     def _was_hurried(self, sent_at: float, error: BaseException, now: float) -> bool:
         """Return whether an attempt has missed a deadline that was too short for any instance.

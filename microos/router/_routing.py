@@ -26,6 +26,7 @@ from microos.errors import LimitError
 from microos.gossip.members import MemberState
 from microos.router._call import CallDispatcher, DispatchContext
 from microos.router._endpoint import RoutedEndpoint
+from microos.router._imports import NOT_IMPORTED, ImportRule
 from microos.router._middleware import CallMiddleware, EncodedContract, EndpointContract
 from microos.router._outliers import Ejection
 from microos.router._pick import Candidate
@@ -47,6 +48,7 @@ class Routing:
 
     Args:
         always_spread: The names of the endpoints whose calls don't prefer this node's instance.
+        is_in_saga: Returns whether the running code belongs to a task with steps or compensations.
     """
 
     def __init__(
@@ -60,6 +62,7 @@ class Routing:
         always_spread: Collection[str] = (),
         adapter: Adapter = SameLoopAdapter(),  # noqa: B008 - it has no state
         has_state: Callable[[], bool] = lambda: True,
+        is_in_saga: Callable[[], bool] = lambda: False,
     ) -> None:
         self._kernel = kernel
         self._has_state = has_state
@@ -76,6 +79,7 @@ class Routing:
         self.splits: dict[str, TrafficSplit] = {}
         """The traffic splits of all services, by split name."""
         self.tags = SplitTags()
+        self._import_rules: Mapping[str, ImportRule] = {}
         self._zone = zone
         self._always_spread = always_spread
         self._reports = FailureReports(kernel)
@@ -111,6 +115,7 @@ class Routing:
             recorder=kernel.telemetry.recorder,
             durations=call_durations,
             tags=self.tags,
+            is_in_saga=is_in_saga,
         )
 
         # Middleware is application code. The application's loop can run it directly, whereas the
@@ -247,8 +252,32 @@ class Routing:
         return [
             name[: limits.SERVICE_NAME_LENGTH]  # Callers may use names that no service can have.
             for name, service in services
-            if service.missed_at > since and not service.instances
+            if service.missed_at > since
+            and not any(
+                service.import_rule.allows(each.cluster) for each in service.instances.values()
+            )
         ]
+
+    def failovers(self, since: float) -> list[tuple[str, str]]:
+        """Return each service whose calls have failed over since then, and where they went."""
+        with shared_state.lock:
+            return [
+                (name, cluster)
+                for name, service in sorted(self._services.items())
+                for cluster, at in sorted(service.failed_over_at.items())
+                if at > since
+            ]
+
+    def import_rule(self, service: str) -> ImportRule:
+        """Return where a service's calls may go. Any thread may call this."""
+        return self._import_rules.get(service, NOT_IMPORTED)
+
+    def set_import_rules(self, rules: Mapping[str, ImportRule]) -> None:
+        """Replace the rules of all imported services. A service without one doesn't cross."""
+        if rules != self._import_rules:
+            self._import_rules = rules
+            for service in self._services.values():
+                self._update(service)
 
     def set_splits(self, splits: Mapping[str, Mapping[str, float]], secret: str) -> None:
         """Replace all traffic splits.
@@ -330,6 +359,7 @@ class Routing:
 
     def _sync(self, service: RoutedService) -> None:
         instances = self._discovery.instances(service.name)
+        service.import_rule = self.import_rule(service.name)
         service.sync(
             instances,
             self._callers,

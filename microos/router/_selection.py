@@ -26,7 +26,7 @@ class InstanceSelector(msgspec.Struct, frozen=True):
     version: str | None = None
     labels: Mapping[str, str] = {}
     cluster: str | None = None
-    """The name of a peering, an empty string for our own cluster, or None for any."""
+    """The name of a peering, an empty string for our own cluster, or None for the default."""
     without: tuple[InstanceSelector, ...] = ()
     """Instances that match any of these selectors are excluded."""
     fallback: InstanceSelector | None = None
@@ -56,7 +56,7 @@ class InstanceSelector(msgspec.Struct, frozen=True):
 
     @property
     def may_go_anywhere(self) -> bool:
-        """Whether the last fallback is any instance, in any cluster."""
+        """Whether the last fallback is any instance, including those of a failover."""
         return self is ANY if self.fallback is None else self.fallback.may_go_anywhere
 
     @property
@@ -87,10 +87,20 @@ class InstanceSelector(msgspec.Struct, frozen=True):
 
 
 ANY = InstanceSelector()
-"""Matches every instance."""
+"""Matches every instance that a call without a selector may go to."""
 
 OWN_CLUSTER = InstanceSelector(cluster="")
 """Rules out imported instances. Unlike other selectors, it doesn't override a traffic split."""
+
+
+def confined_to(cluster: str, selector: InstanceSelector | None) -> InstanceSelector:
+    """Return a selector that only matches instances of one cluster, with all of its fallbacks."""
+    if selector is None:
+        return InstanceSelector(cluster=cluster)
+    fallback = None if selector.fallback is None else confined_to(cluster, selector.fallback)
+    if selector.cluster not in (None, cluster):
+        return fallback or InstanceSelector(cluster=cluster)
+    return msgspec.structs.replace(selector, cluster=cluster, fallback=fallback)
 
 
 def select(

@@ -18,6 +18,7 @@ from microos.discovery._instance import Instance
 from microos.discovery._record import EndpointOptions
 from microos.router._breaker import EndpointCircuits
 from microos.router._budget import RetryBudget
+from microos.router._imports import NOT_IMPORTED
 from microos.router._outliers import Outliers
 from microos.router._pick import Candidate, LoadBalancer
 from microos.router._places import HOME, place_of
@@ -97,6 +98,10 @@ class RoutedService:
         """The instances in each place (`_places.py`)."""
         self.has_imports = False
         """Whether some of the instances are in another cluster."""
+        self.import_rule = NOT_IMPORTED
+        """Which of them get the calls that name no cluster. Call `sync` after changing it."""
+        self.failed_over_at: dict[str, float] = {}
+        """When a call last failed over from our own cluster, by the cluster that it went to."""
         self.round_trip: Callable[[NodeId], float | None] = lambda _: None
         """Returns the round-trip time to a node, if gossip has measured it."""
         self.splits: tuple[TrafficSplit, ...] = ()

@@ -118,7 +118,10 @@ CONSOLE = 64
 REPEATABLE = 128
 """Marks a request that may run elsewhere too. An endpoint that isn't idempotent declines it."""
 
-DEPTH_SHIFT = 8
+SAGA = 256
+"""Marks a call that a saga has caused. Neither it nor its handler's own calls may fail over."""
+
+DEPTH_SHIFT = 9
 """The bit offset within the flags at which the call's nesting depth is stored (`lanes.py`)."""
 
 DRAINING = 1

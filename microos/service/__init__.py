@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos._endpoints.remote import Caller, Remote, RemoteStream, remote
+    from microos._endpoints.remote import Caller, Remote, RemoteStream, in_cluster, remote
     from microos._endpoints.stream import Stream
     from microos.rpc.metadata import Metadata
     from microos.service._current import Call, Resource, current_call
@@ -23,6 +23,7 @@ __all__ = [
     "Service",
     "Stream",
     "current_call",
+    "in_cluster",
     "remote",
 ]
 

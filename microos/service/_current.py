@@ -139,10 +139,13 @@ class call_context(HandlerDeadline):
 
     __slots__ = ("_acting", "_deadline_token", "_node_token", "_user_token", "call")
 
-    def __init__(self, node: Any, call: Call, now: Callable[[], float]) -> None:
+    def __init__(
+        self, node: Any, call: Call, now: Callable[[], float], is_in_saga: bool = False
+    ) -> None:
         self.call: Call | None = call
         self._node_token = hosting_node.set(node)
         self.deadline = call.deadline
+        self.is_in_saga = is_in_saga
         self._now = now
         self._deadline_token = current_deadline.set(self)
         self._acting = None if call.identity is None else acting_as(call.identity)

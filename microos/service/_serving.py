@@ -60,7 +60,7 @@ from microos._endpoints.protection import BY_SERVICE, RateLimiter
 from microos._endpoints.types import is_async, require_awaited
 from microos._kernel.calls.incoming import NO_METADATA, Handler, HandlerStreams, IncomingCall
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
-from microos._kernel.execution.handle import run_inline
+from microos._kernel.execution.handle import current_deadline, run_inline
 from microos._kernel.execution.portal.activity import activity_context
 from microos._kernel.execution.portal.proxy import Adapter, SameLoopAdapter
 from microos._kernel.execution.scheduler import Scheduler
@@ -75,7 +75,7 @@ from microos.monitor._checks import BoundCheck, HealthCheck
 from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
 from microos.router._retry import TRANSIENT
-from microos.rpc.messages import COMMAND, JSON, REPEATABLE, STREAMS, HandlerResponse
+from microos.rpc.messages import COMMAND, JSON, REPEATABLE, SAGA, STREAMS, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
 from microos.service._service import Service, task_context_of
@@ -403,7 +403,9 @@ class _EndpointServer:
         )
 
         # Run the handler in the cheapest way that this endpoint allows.
-        with call_context(self._initial_node, call, self._scheduler.now), self._sentry_scope():
+        is_in_saga = bool(incoming.flags & SAGA)
+        context = call_context(self._initial_node, call, self._scheduler.now, is_in_saga)
+        with context, self._sentry_scope():
             try:
                 if self._has_streams or incoming.flags & STREAMS:
                     self._endpoint.check_streams(incoming.flags)
@@ -628,7 +630,9 @@ class _EndpointServer:
         else:
             arguments = call.arguments
 
-        with call_context(self._runner.node, current, self._scheduler.now):
+        outer = current_deadline.get()
+        is_in_saga = outer is not None and outer.is_in_saga
+        with call_context(self._runner.node, current, self._scheduler.now, is_in_saga):
             return await call._run(*arguments)
 
     def _keyword_values(self, call: HandlerCall) -> list[Any]:

@@ -325,6 +325,13 @@ class LocalAttempt:
 
     # Called in the function's thread.
 
+    @property
+    def is_saga(self) -> bool:
+        """Whether the task is a compensation, or has begun a step or registered a compensation."""
+        task = self._assignment
+        has_stored = bool(task.steps or task.compensations)
+        return self._steps is not None or has_stored or task.is_compensation
+
     def steps(self) -> AttemptSteps:
         with self._creating_steps:
             if self._steps is None:

@@ -81,6 +81,8 @@ class RunningAttempt(Protocol):
     has_ended: bool
     """Whether the function has exited or been told to stop, so that no step may start."""
 
+    @property
+    def is_saga(self) -> bool: ...
     def steps(self) -> Steps: ...
     def set_progress(self, fraction: float, message: str, data: bytes) -> None: ...
     def note_ignored_field(self, problem: str) -> None: ...
@@ -90,6 +92,11 @@ class RunningAttempt(Protocol):
 
 
 running_attempt: ContextVar[RunningAttempt | None] = ContextVar("microos_task", default=None)
+
+
+def is_in_saga() -> bool:
+    attempt = running_attempt.get()
+    return attempt is not None and attempt.is_saga
 
 
 class CurrentTask(Handle):
@@ -151,6 +158,7 @@ class CurrentTask(Handle):
             name: Identifies the step within this task, with up to 128 characters.
             function: Any function, which runs right here, or an RPC handler or stub, which is
                 called through the node. Its return annotation is the type of the stored result.
+                A step never fails over to another cluster, but `in_cluster` can name one.
             arguments: The function's positional arguments, which aren't stored.
             keywords: The function's keyword arguments.
 
@@ -188,6 +196,7 @@ class CurrentTask(Handle):
 
         Raises:
             UnauthorizedError: If the access policy denies `task.write/NAME`.
+            RejectedError: If only another cluster provides the task's service.
             TypeError: If `task` is not a task, or the arguments don't match its signature.
             ValueError, LimitError, LeaseLostError: As for `step`, with at most 100 compensations.
         """

@@ -305,6 +305,12 @@ class AttemptSteps:
             _claim_name(name, names, task.compensations, limits.TASK_COMPENSATIONS_MAX, subject)
         if name in task.compensations:
             return
+        try:
+            self._store.require_own_service(function)
+        except RejectedError as error:
+            names.remove(name)
+            self._final_errors.append(error)
+            raise
 
         @in_caller
         async def commit() -> None:

@@ -31,6 +31,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.router._imports import ImportRule
 from microos.task._commands import EnqueueTask, TaskBatch, TaskOperation, TaskVerdicts, Verdict
 from microos.task._entry import TasksChanged
 from microos.task._record import (
@@ -82,8 +83,11 @@ class FoundTask(msgspec.Struct, frozen=True, array_like=True):
 class TaskStore:
     """Provides a node with access to the task state machine, and serves other nodes' lookups."""
 
-    def __init__(self, kernel: Kernel, front_ends: FrontEnds) -> None:
+    def __init__(
+        self, kernel: Kernel, front_ends: FrontEnds, import_rule: Callable[[str], ImportRule]
+    ) -> None:
         self.kernel = kernel
+        self._import_rule = import_rule
         self.front_ends = front_ends
         self.state_machine = TaskStateMachine()
         """Empty unless this node stores the Raft log."""
@@ -228,6 +232,18 @@ class TaskStore:
         self.kernel.access.require("task.read", found.status.name)
         compensations = tuple(map(self._hide_if_unreadable, found.compensations))
         return msgspec.structs.replace(found, compensations=compensations)
+
+    def require_own_service(self, name: str) -> None:
+        """Raise if a task's service only runs in other clusters, so that it would wait forever."""
+        service, _, _ = name.rpartition(".")
+        rule = self._import_rule(service)
+        if rule.home != "":
+            raise RejectedError(
+                f"task {name} would never run, because service {service!r} is only imported, from "
+                f"{' and '.join(map(repr, rule.providers))}, and tasks don't cross between "
+                "clusters; call one of its endpoints from a task of your own, or run it here",
+                reason="unknown_endpoint",
+            )
 
     def require_cluster(self, name: str) -> None:
         """Raise if this is a script in a cluster of its own, which would take the task with it."""

@@ -186,7 +186,8 @@ class Tasks(Handle):
                 share of `task.quota`.
             UnauthorizedError: If the access policy denies `task.write/NAME`.
             RejectedError: With reason `bad_request`, if an argument doesn't match its annotation
-                or `after` would form a cycle, and with `unknown_task` if a dependency is unknown.
+                or `after` would form a cycle, with `unknown_task` if a dependency is unknown, and
+                with `unknown_endpoint` if only another cluster provides the service.
             TypeError: If `task` is not a task, or the arguments don't match its signature.
             ValueError: If an option is invalid.
         """
@@ -381,6 +382,7 @@ class Tasks(Handle):
         id = request.id or new_id(self._kernel)
         self._kernel.access.require("task.write", name)
         self._store.require_cluster(name)
+        self._store.require_own_service(name)
 
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
             operation = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
@@ -731,6 +733,7 @@ def _complete(
     if contract.name.startswith(RESERVED_PREFIXES):
         kernel.access.reject(f"task.write/{contract.name}", "it is internal to microos")
     kernel.access.require("task.write", contract.name)
+    store.require_own_service(contract.name)
     for own_id, body in bodies:
         _check_arguments(contract, body)
         id = own_id or new_id(kernel)

@@ -94,6 +94,7 @@ class Clusters:
         provider: str,
         *,
         services: Sequence[str] = (),
+        failover: Sequence[str] = (),
         topics: Sequence[str] = (),
     ) -> None:
         """Let one cluster use another, as `microos peering export` and `microos peering add` do.
@@ -105,13 +106,16 @@ class Clusters:
             importer: The name of the cluster that makes the calls and receives the events.
             provider: The name of the cluster that exports them.
             services: The names of the services. There are none by default.
+            failover: The names of further services, which are stateless, so that the importer's
+                calls may fail over to the provider. There are none by default.
             topics: Topics or patterns, such as `order.*`. There are none by default.
 
         Raises:
             MicroosError: If either command fails.
             AssertionError: If the services aren't discovered within 30 seconds.
         """
-        shared = {"services": list(services), "topics": list(topics)}
+        services = list(dict.fromkeys([*services, *failover]))
+        shared = {"services": services, "topics": list(topics)}
         export = await _ask(self[provider], "peering.export", name=importer, **shared)
         # Repeating an export doesn't reveal its credential again.
         self._credentials[importer, provider] = (
@@ -123,6 +127,7 @@ class Clusters:
             name=provider,
             urls=self.urls(provider),
             credential=self._credentials[importer, provider],
+            failover=list(failover),
             allow_http=True,
             **shared,
         )

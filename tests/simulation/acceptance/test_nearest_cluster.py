@@ -1,4 +1,4 @@
-"""Calls stay in their cluster while it works, else go to the nearest that does, and return."""
+"""With failover, calls leave a broken cluster for the nearest one that works, and return."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Rate:
         async def peered(world: Clusters) -> None:
             for provider, round_trip in (("asia", 0.25), ("us", 0.08)):
                 world.set_round_trip("eu", provider, round_trip)
-                await world.peer("eu", provider, services=["rate"])
+                await world.peer("eu", provider, failover=["rate"])
             await scenario(world)
 
         layouts = {

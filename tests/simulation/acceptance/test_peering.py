@@ -215,7 +215,7 @@ def test_a_relayed_call_does_not_fail_over_to_a_third_cluster(seed: int) -> None
         raise RuntimeError("the database is down")
 
     async def scenario(world: Clusters) -> None:
-        await world.peer("us", "asia", services=["rate"])
+        await world.peer("us", "asia", failover=["rate"])
         await world.peer("eu", "us", services=["rate"])
         for _ in range(20):
             with pytest.raises(microos.RemoteError, match="database is down"):

@@ -69,12 +69,15 @@ def event(function: Circumstance) -> Circumstance:
 
 @setup
 async def peered(world: World) -> None:
-    """Two regions run the shop, and each imports the other's services and shipments."""
+    """Two regions run the shop, and each imports the other's services and shipments.
+
+    Only the stateless service fails over.
+    """
     eu, us = world.sites
     world.clusters.set_round_trip("eu", "us", 0.08)
     for importer, provider in ((eu, us), (us, eu)):
         shared = {"services": ["cart", "payment"], "topics": ["order.shipped", "stock.taken"]}
-        await world.clusters.peer(importer.name, provider.name, **shared)
+        await world.clusters.peer(importer.name, provider.name, failover=["pricing"], **shared)
         importer.imports = [provider]
 
 
@@ -306,8 +309,8 @@ async def spike(world: World) -> None:
     eu, *others = world.sites
     with eu.outage():
         await asyncio.gather(
-            eu.customers.arrive(40.0, 480, ["orders.place", *["payment.quote"] * 5]),
-            *[each.customers.arrive(5.0, 60, ["payment.quote"]) for each in others],
+            eu.customers.arrive(40.0, 480, ["orders.place", *["pricing.quote"] * 5]),
+            *[each.customers.arrive(5.0, 60, ["pricing.quote"]) for each in others],
         )
 
 

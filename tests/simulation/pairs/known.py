@@ -4,35 +4,7 @@ from __future__ import annotations
 
 from tests.support.pairs.defects import Defect
 
-# Whatever makes a site's own instances unusable sends their calls abroad, for long or for a moment.
-_LONG_FAILOVER = "failing_check|partition"
-_FAILOVER = f"{_LONG_FAILOVER}|full_disk|power_cut|replaced_machine|month_off"
-
 DEFECTS = (
-    Defect(
-        "failover splits a cart",
-        needs=f"peered {_FAILOVER}",
-        symptoms=("us: stray carts", "eu: missing carts", "us: stray notes", "eu: missing notes"),
-        example="peered failing_check",
-    ),
-    Defect(
-        "failover strands a charge",
-        needs=f"peered {_FAILOVER}|spike|slow_dependency",
-        symptoms=("stray payments", "missing payments"),
-        example="peered failing_check",
-    ),
-    Defect(
-        "calls that fail over share one identity",
-        needs=f"peered {_LONG_FAILOVER}",
-        symptoms=("eu: saw another's data",),
-        example="peered failing_check",
-    ),
-    Defect(
-        "a spike spreads to a healthy region",
-        needs="peered spike",
-        symptoms=("us: visitors were turned away",),
-        example="one_machine peered spike",
-    ),
     Defect(
         "a rebuilt provider's events are skipped",
         needs="peered restore_into_new_cluster",

@@ -23,7 +23,7 @@ PASSWORD = "correct horse battery"
 GUEST = "guest"
 """Stands for a visitor who hasn't logged in."""
 
-ENDPOINTS = ("orders.place", "cart.add", "payment.quote", "cart.note", "orders.advertise")
+ENDPOINTS = ("orders.place", "cart.add", "pricing.quote", "cart.note", "orders.advertise")
 """What visitors call. Each takes the request's ID, and returns the IDs that its page shows."""
 
 VISITOR_PATIENCE = 10.0
@@ -133,7 +133,7 @@ class Customers:
 
     async def visit(self, endpoint: str) -> None:
         """Make one request as any user, and write down its outcome."""
-        user = GUEST if endpoint == "payment.quote" else self._random.choice(USERS)
+        user = GUEST if endpoint == "pricing.quote" else self._random.choice(USERS)
         request = Request(f"{self._site}-{user}-{next(self._numbers)}", endpoint, now())
         self._books.requests.append(request)
         try:

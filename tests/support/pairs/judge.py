@@ -41,7 +41,7 @@ RECORDS_BY_ENDPOINT = {
     "cart.note": ("notes",),
     "orders.advertise": ("adverts",),
     "orders.place": ("orders",),
-    "payment.quote": (),
+    "pricing.quote": (),
 }
 """The records in which a request leaves its ID."""
 
@@ -421,7 +421,7 @@ class _Newcomer:
             await node.call(shop.quote, "newcomer")
             trace_id = microos.trace.headers()["traceparent"].split("-")[1]
         trace = await node.traces.read(trace_id)
-        assert "payment.quote" in {each.name for each in trace.spans}
+        assert "pricing.quote" in {each.name for each in trace.spans}
 
 
 def _require_responses(node: microos.Node, missing: Sequence[str]) -> None:

@@ -1,7 +1,7 @@
 """A shop that uses every package, as the guides say and with the default options.
 
     a visit ──▶ cart.add, cart.note            a durable and an in-memory bucket, for each user
-            ──▶ payment.quote                  a cached function, and the card provider
+            ──▶ pricing.quote                  a cached function, and the card provider
             ──▶ orders.advertise               config
             ──▶ orders.place ──▶ outbox ──▶ order.placed ──▶ checkout ──▶ order.shipped ──▶ mail
 
@@ -28,8 +28,9 @@ RELEASE = int(os.environ.get("SHOP_RELEASE", "1"))
 cart = microos.Service("cart", version=f"{RELEASE}.0")
 orders = microos.Service("orders", version=f"{RELEASE}.0")
 payment = microos.Service("payment", version=f"{RELEASE}.0")
+pricing = microos.Service("pricing", version=f"{RELEASE}.0")
 mail = microos.Service("mail", version=f"{RELEASE}.0")
-SERVICES = (orders, cart, payment, mail)
+SERVICES = (orders, cart, payment, pricing, mail)
 
 logger = log.get("shop")
 
@@ -65,7 +66,7 @@ async def note(item: str) -> list[str]:
     return []
 
 
-# The payments.
+# The prices. This is the only service without state, so its calls may fail over to another site.
 
 
 @microos.cached(ttl=60.0)
@@ -73,12 +74,15 @@ async def fee_cents() -> int:
     return 30
 
 
-@payment.rpc(idempotent=True)
+@pricing.rpc(idempotent=True)
 async def quote(item: str) -> list[str]:
     """Ask the provider for its terms, which needs no account and stores nothing."""
     await card_provider().request()
     await fee_cents()
     return []
+
+
+# The payments.
 
 
 class RefundedError(microos.RejectedError):

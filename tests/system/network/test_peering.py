@@ -102,6 +102,7 @@ class Region:
         credential = self._shop / f"{self.name}-{provider.name}.credential"
         credential.write_text(provider.command(f"peering export {self.name} {SHARED}"))
         add = f"peering add {provider.name} {provider.url} --credential-file {credential} {SHARED}"
+        add += " --failover stock"  # The test's stock never runs out, so any region's will do.
         if self.name == "eu":
             assert "untrusted certificate" in self.command(add)
         assert "added" in self.command(f"{add} --ca-file {provider.certificate}")
@@ -175,7 +176,10 @@ def test_every_region_takes_orders_through_a_cut_and_a_broken_service(
     broken.touch()
     served = eu.order(300) + eu.order(300)  # This takes a minute.
     print("served while the stock of eu is broken:", served)
-    assert served["us"] > 0.98 * 600
+    # A working failover loses about a dozen orders: five to find that the stock is broken, and then
+    # one for each trial of it. Without failover all are lost, and without the backoff between the
+    # trials, or with calls that go on to asia, far more than a tenth are missing here.
+    assert served["us"] > 0.9 * 600
 
     broken.unlink()
     eventually(lambda: eu.order(10) == {"eu": 10}, "the calls return", timeout=180)

@@ -135,5 +135,5 @@ async def pause(site: Site, engine: Engine) -> None:
 async def spike(site: Site, engine: Engine) -> None:
     """A sale brings several times the visitors that the card provider can serve."""
     failing = site.books.declare(Loss.REQUESTS, now())
-    await site.customers.arrive(30.0, 200, ["orders.place", *["payment.quote"] * 19])
+    await site.customers.arrive(30.0, 200, ["orders.place", *["pricing.quote"] * 19])
     failing.until = now() + RECOVERY

@@ -84,18 +84,21 @@ def test_failover_does_not_hide_that_our_own_service_is_down(seed: int) -> None:
     async def scenario(world: Clusters) -> None:
         eu = world["eu"][0]
         eu.discovery.announce("rate", port=8000)
-        await world.peer("eu", "us", services=["rate"])
+        await world.peer("eu", "us", failover=["rate"])
         await trio.sleep(1)
         eu.discovery.withdraw("rate")
         await trio.sleep(15)
 
-        assert await eu.call(quote) == "us"
         assert health(world) == {"rate": "critical"}
         ((key, finding),) = (await problems(world)).items()
         assert key == ("service_down", "rate", "critical")
-        assert finding.problem.endswith("its calls go to cluster us")
+        assert finding.problem.endswith("its calls can fail over to cluster us")
+        assert await eu.call(quote) == "us"
+        await trio.sleep(5)
+        assert (await problems(world)).keys() == {key, ("peering", "us", "warning")}
 
         await eu.monitor.forget_service("rate")
+        await trio.sleep(30)
         assert health(world) == {"rate": "passing"}
         assert await problems(world) == {}
 

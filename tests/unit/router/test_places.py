@@ -15,6 +15,7 @@ from microos.router import Policy, RoundRobin
 from microos.router._attempt import begin_attempt
 from microos.router._endpoint import RoutedEndpoint
 from microos.router._explain import rank
+from microos.router._imports import ImportRule
 from microos.router._selection import ANY, OWN_CLUSTER, InstanceSelector
 from microos.router._service import RoutedService
 from microos.router._split import TrafficSplit
@@ -40,6 +41,7 @@ class Peered:
         """The error that each version or other cluster fails with."""
         self.bad_share = 0.0
         self.service = RoutedService("shop", "me", self.random)
+        self.service.import_rule = ImportRule(("asia", "us"), failover=("asia", "us"))
         self.buy = RoutedEndpoint(
             "shop.buy", self.service, policy or Policy(), self.random, lambda _: None
         )

@@ -32,7 +32,8 @@ async def service(node: Node, name: ServiceName, *, timeout: float) -> Acknowled
     """Stop listing a service that has no instances.
 
     The command fails while the service is running. If the service ever returns, the cluster
-    remembers it again.
+    remembers it again. If a peering imports the service, its calls go to the other cluster from now
+    on.
 
     Example:
         microos forget service legacy-billing

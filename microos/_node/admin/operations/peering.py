@@ -26,6 +26,7 @@ GROUPS["peering"] = """Let clusters use each other's services and topics.
 Name = Annotated[str, Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
 _Names = Annotated[tuple[str, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
 Services = Annotated[_Names, CliSyntax("--service", "SERVICE")]
+FailoverServices = Annotated[_Names, CliSyntax("--failover", "SERVICE")]
 Topics = Annotated[_Names, CliSyntax("--topic", "PATTERN")]
 Certificates = Annotated[
     str, Meta(max_length=256 * limits.KIB), CliSyntax("--ca-file", "FILE", read_text)
@@ -43,7 +44,7 @@ class PeeringChanged(Struct):
 
 
 def _require_something(arguments: Arguments) -> None:
-    if not (arguments.get("services") or arguments.get("topics")):
+    if not (arguments.get("services") or arguments.get("failover") or arguments.get("topics")):
         raise ValueError("name at least one --service or --topic")
 
 
@@ -110,6 +111,7 @@ async def add(
         CliSyntax("--credential-file", "FILE", read_text),
     ] = "",
     services: Services = (),
+    failover: FailoverServices = (),
     topics: Topics = (),
     ca: Certificates = "",
     allow_http: bool = False,
@@ -123,7 +125,10 @@ async def add(
     Args:
         credential: What `microos peering export` printed in the other cluster. An existing peering
             keeps its credential without it, unless the URLs change.
-        services: Import this service.
+        services: Import this service. If this cluster provides it too, only calls that name the
+            other cluster go there.
+        failover: Import this stateless service, and send it the calls that this cluster's own
+            instances can't take.
         topics: Copy the durable events of this topic or pattern.
         ca: Trust these certificates, instead of the system's.
         allow_http: Allow unencrypted connections beyond loopback.
@@ -133,8 +138,13 @@ async def add(
     """
     from microos._peering.state_machine import Peering
 
-    distinct_services = tuple(dict.fromkeys(services))
-    peering = Peering(name, urls, credential, distinct_services, topics, ca)
+    imported = tuple(dict.fromkeys([*services, *failover]))
+    if len(imported) > limits.ACCOUNT_ITEMS:
+        raise ValueError(
+            f"a peering can import {limits.ACCOUNT_ITEMS} services, got {len(imported)}"
+        )
+    stateless = tuple(dict.fromkeys(failover))
+    peering = Peering(name, urls, credential, imported, topics, ca, failover=stateless)
     await features_of(node).peering.add(peering, timeout, allow_http=allow_http)
     return PeeringChanged(name)
 
@@ -157,7 +167,7 @@ async def remove(node: Node, name: Name, *, timeout: float) -> PeeringChanged | 
     scope="microos:service:read",
     http="GET /peerings",
     show=table(
-        "name state latency lag services topics problem",
+        "name state latency lag services failover topics problem",
         latency=lambda row: None if row["latency"] is None else f"{row['latency'] * 1000:.0f} ms",
         lag=lambda row: None if row["lag"] is None else f"{row['lag']:.0f} s",
     ),

@@ -280,6 +280,7 @@ async def call(
     on: Annotated[str, CliSyntax(metavar="NODE", complete="members"), NODE_ID] | None = None,
     version: Annotated[str, CliSyntax(metavar="VERSION")] | None = None,
     labels: Annotated[Mapping[str, str], CliSyntax("--label")] = {},
+    in_cluster: Annotated[str, CliSyntax(metavar="NAME")] | None = None,
     fallback: Literal["none", "any"] = "none",
     timeout: float,
 ) -> AsyncIterator[Json]:
@@ -298,6 +299,8 @@ async def call(
         on: Send the call to the node with this name or ID.
         version: Call only instances that run this version.
         labels: Call only instances with this label.
+        in_cluster: Send the call to the cluster that the peering with this name leads to, or keep
+            it in this cluster by passing its label.
         fallback: Set to `any` to fall back to other instances if no matching instance is available.
 
     Examples:
@@ -307,10 +310,12 @@ async def call(
         microos call payments.charge '"o-1"' '"4711"' 995 --timeout 2s
         microos call orders.place '{"item": "book", "count": 1}' '"ann"'
     """
+    from microos._endpoints.remote import call_options
     from microos._endpoints.stream import Stream
-    from microos.router._selection import select
 
-    selector = select(node=on, version=version, labels=labels, fallback=fallback)
+    _, _, selector = call_options(
+        node.cluster, node=on, version=version, labels=labels, cluster=in_cluster, fallback=fallback
+    )
     stream_or_call = features_of(node).calls.start_json(
         endpoint,
         arguments,

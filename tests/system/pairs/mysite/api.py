@@ -9,7 +9,7 @@ from tests.support.pairs import shop
 from tests.system.pairs.mail import mail
 
 app = FastAPI()
-install(app, shop.orders, shop.cart, shop.payment, mail)
+install(app, shop.orders, shop.cart, shop.payment, shop.pricing, mail)
 
 CUSTOMERS_ONLY = [Depends(requires("customer"))]
 
@@ -20,7 +20,7 @@ async def log_in(user: str, request: Request, node: NodeDep) -> str:
     return (await node.auth.issue(user, password, user=True)).access_token
 
 
-@app.post("/payment.quote/{item}")
+@app.post("/pricing.quote/{item}")
 async def quote(item: str, node: NodeDep) -> list[str]:
     return await node.call(shop.quote, item)
 

@@ -1,0 +1,58 @@
+"""Which clusters a call may go to, if its service is imported.
+
+Another cluster has other data and other accounts, so its service of the same name isn't a replica
+of ours. When a restart sent a few of a customer's items there, they were missing from her cart.
+
+| This cluster | Imports the service | A call without `cluster=` |
+|---|---|---|
+| has never provided it | from one cluster | goes there |
+| has never provided it | from several | goes to one of those with failover, or is refused |
+| provides it, or has done so | from any | stays, or goes to one of those with failover |
+
+Failover is the operator's word that a service is stateless. Even then, it only applies to calls
+that mean the same everywhere (`_call.py`).
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from microos.errors import NoMemberError
+
+
+class ImportRule(NamedTuple):
+    """Where the calls to one service go. The default keeps them in this cluster."""
+
+    providers: tuple[str, ...] = ()
+    """The peerings that import the service."""
+    home: str | None = ""
+    """The cluster that has the service's data: "" for our own, or None if we can't tell."""
+    failover: tuple[str, ...] = ()
+    """The other clusters that a call may go to."""
+
+    def allows(self, cluster: str) -> bool:
+        """Return whether a call that names no cluster may go to this one."""
+        return cluster in ("", self.home, *self.failover)
+
+    def no_instance_error(self, service: str) -> NoMemberError:
+        """Explain why a call has no instance, although another cluster may have one."""
+        providers = " or ".join(map(repr, self.providers))
+        if self.home is None:
+            problem = f"service {service!r} is imported from more than one cluster ({providers})"
+        else:
+            problem = (
+                f"service {service!r} has no live instances in this cluster; start one or, if it "
+                f"has moved to {providers} for good, run `microos forget service {service}`"
+            )
+        if self.failover:
+            why = "only fails over if it has no user, is no part of a saga, and can't have started"
+        else:
+            why = f"only fails over after `microos peering add --failover {service}`"
+        return NoMemberError(
+            f"{problem}; to choose a cluster, pass cluster={self.providers[0]!r}, because a call "
+            f"{why}",
+            reason="none_usable",
+        )
+
+
+NOT_IMPORTED = ImportRule()

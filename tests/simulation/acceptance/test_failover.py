@@ -1,0 +1,333 @@
+"""A call leaves its cluster only if the operator or the caller has chosen that."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+import trio
+
+import microos
+from microos import testing
+from microos.testing import Clusters
+
+pytestmark = pytest.mark.sim
+
+
+@dataclass
+class Receipt:
+    cluster: str
+
+
+class Payment:
+    """A service that records where its handlers start, and can be made unusable."""
+
+    def __init__(self) -> None:
+        self.service = service = microos.Service("payment")
+        self.started: list[str] = []
+        self.unhealthy: set[str] = set()
+        self.broken: set[str] = set()
+
+        @service.rpc(idempotent=True)
+        async def charge(seconds: float = 0.0) -> Receipt:
+            cluster = microos.current_node().cluster
+            self.started.append(cluster)
+            await trio.sleep(seconds)
+            if cluster in self.broken:
+                raise microos.UnavailableError("the ledger is down")
+            return Receipt(cluster)
+
+        @service.rpc
+        async def statement() -> AsyncIterator[str]:
+            yield microos.current_node().cluster
+
+        @service.task
+        async def refund() -> None: ...
+
+        @service.check(every=1.0)
+        async def gateway() -> None:
+            if microos.current_node().cluster in self.unhealthy:
+                raise ConnectionError("the gateway is slow")
+
+        self.charge: Any = charge
+        self.statement: Any = statement
+        self.refund: Any = refund
+
+
+def run(
+    scenario: Callable[[Clusters], Awaitable[None]], seed: int, layouts: Any, **options: Any
+) -> None:
+    testing.clusters(layouts, seed=seed, backend="trio", **options)(scenario)()
+
+
+async def start_client(cluster: testing.Cluster, service: microos.Service) -> int:
+    number = cluster.add_machine()
+    cluster.deploy(number, service)
+    cluster.start(number, client=True)
+    await trio.sleep(5)
+    return number
+
+
+async def findings(world: Clusters, check: str) -> list[str]:
+    found = await world["eu"][0].monitor.findings()
+    return [each.problem for each in found if each.check == check]
+
+
+@pytest.mark.guarantee("peering", "No failover by default")
+@pytest.mark.parametrize("is_peered_first", [False, True])
+def test_calls_stay_whatever_happens_to_our_own_instances(seed: int, is_peered_first: bool) -> None:
+    payment = Payment()
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+
+        async def assert_calls_stay() -> None:
+            payment.started.clear()
+            for _ in range(10):
+                with suppress(microos.MicroosError):
+                    await eu[0].call(payment.charge)
+                await trio.sleep(0.3)
+            assert "us" not in payment.started
+            assert await eu[0].call(payment.charge, cluster="us") == Receipt("us")
+
+        async def assert_refused() -> None:
+            with pytest.raises(microos.NoMemberError, match="microos forget service payment"):
+                await eu[0].call(payment.charge)
+            await assert_calls_stay()
+
+        if is_peered_first:
+            await world.peer("eu", "us", services=["payment"])
+            assert await eu[0].call(payment.charge) == Receipt("us")
+        host = await start_client(eu, payment.service)
+        if is_peered_first:
+            payment.unhealthy = {"eu"}
+            await assert_calls_stay()
+            payment.unhealthy = set()
+            payment.broken = {"eu"}
+            await assert_calls_stay()
+        eu.crash(host)
+        await trio.sleep(30)
+        if not is_peered_first:
+            await world.peer("eu", "us", services=["payment"])
+        await assert_refused()
+
+        # A new process has never seen an instance, and a backup omits the inventory.
+        backup = await eu[0].backup()
+        eu.crash(0)
+        eu.restart(0)
+        await eu.ready()
+        await assert_refused()
+        eu.crash(0)
+        eu.restart(0, disk=False)
+        await eu.ready()
+        await eu[0].restore(backup)
+        await world.peer("eu", "us", services=["payment"])
+        await assert_refused()
+        assert "no live instance of 'payment'" in str(await eu.ask(0, "doctor"))
+
+        await eu.ask(0, "forget.service", name="payment")
+        await trio.sleep(5)
+        assert await eu[0].call(payment.charge) == Receipt("us")
+
+    run(scenario, seed, {"eu": (1,), "us": (1, payment.service)})
+
+
+def test_an_instance_that_comes_and_goes_without_a_quorum_keeps_calls_at_home(seed: int) -> None:
+    payment = Payment()
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+        await world.peer("eu", "us", services=["payment"])
+        eu.crash(1)
+        eu.crash(2)
+        host = await start_client(eu, payment.service)
+        await trio.sleep(20)
+        assert await eu[0].call(payment.charge) == Receipt("eu")
+        eu.crash(host)
+        await trio.sleep(120)
+        with pytest.raises(microos.NoMemberError):
+            await eu[0].call(payment.charge)
+
+        eu.restart(1)
+        await trio.sleep(20)
+        with pytest.raises(microos.NoMemberError, match="microos forget service"):
+            await eu[1].call(payment.charge)
+
+    run(scenario, seed, {"eu": (3,), "us": (1, payment.service)})
+
+
+def test_a_service_of_two_other_clusters_needs_a_name_or_failover(seed: int) -> None:
+    payment = Payment()
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+        world.set_round_trip("eu", "asia", 0.2)
+        for provider in ("asia", "us"):
+            await world.peer("eu", provider, services=["payment"])
+        with pytest.raises(microos.NoMemberError, match=r"more than one cluster.*cluster='asia'"):
+            await eu[0].call(payment.charge)
+        assert not payment.started
+
+        charge_in_asia = microos.in_cluster("asia", payment.charge)
+        assert await eu[0].call(charge_in_asia, seconds=0, timeout=1.0) == Receipt("asia")
+        answer = await eu.ask(0, "call", endpoint="payment.charge", in_cluster="us")
+        assert answer == [{"cluster": "us"}]
+
+        await world.peer("eu", "asia", failover=["payment"])
+        assert await eu[0].call(payment.charge) == Receipt("asia")
+        await world.peer("eu", "us", failover=["payment"])
+        await trio.sleep(2)
+        assert await eu[0].call(payment.charge) == Receipt("us")
+        with eu.acting_as("ann"), pytest.raises(microos.NoMemberError, match="has no user"):
+            await eu[0].call(payment.charge)
+
+    layouts = {"eu": (1,), "us": (1, payment.service), "asia": (1, payment.service)}
+    run(scenario, seed, layouts, accounts={"ann": []})
+
+
+@pytest.mark.guarantee("peering", "What doesn't fail over")
+@pytest.mark.parametrize("has_split", [False, True])
+def test_only_calls_that_mean_the_same_everywhere_fail_over(seed: int, has_split: bool) -> None:
+    payment = Payment()
+    shop = microos.Service("shop")
+    seen: dict[str, str] = {}
+
+    async def charge() -> str:
+        receipt = await microos.current_node().call(payment.charge)
+        return str(receipt.cluster)
+
+    @shop.rpc
+    async def pay() -> str:
+        return await charge()
+
+    @shop.task
+    async def remind() -> None:
+        seen["plain task"] = await charge()
+        seen["named stub"] = (await microos.in_cluster("asia", payment.charge)(seconds=0)).cluster
+        seen["own stub"] = (await microos.in_cluster("eu", payment.charge)()).cluster
+
+    @shop.task
+    async def undo() -> None:
+        seen["compensation"] = await charge()
+
+    @shop.task(attempts=1)
+    async def place() -> None:
+        task = microos.current_task()
+        await task.on_failure("undo", undo)
+        seen["between steps"] = await charge()
+        seen["step"] = (await task.step("stub", payment.charge)).cluster
+        seen["in a step"] = await task.step("function", charge)
+        seen["behind a step"] = await task.step("nested", pay)
+        receipt = await task.step("named", microos.in_cluster("us", payment.charge))
+        seen["named step"] = receipt.cluster
+        raise ValueError("we don't deliver there")
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+        await world.peer("eu", "us", failover=["payment"])
+        await world.peer("eu", "asia", services=["payment"])  # It is nearer, but has no failover.
+        world.set_round_trip("eu", "us", 0.08)
+        if has_split:
+            await eu[0].routes.split("payment", {"2.0": 0.1})
+        payment.unhealthy = {"eu"}
+        await trio.sleep(15)
+        assert not await findings(world, "peering")
+
+        with eu.acting_as("ann"):
+            seen["user"] = (await eu[0].call(payment.charge)).cluster
+            seen["behind a user"] = await eu[0].call(pay)
+            fallback = await eu[0].call(payment.charge, version="9", fallback="any")
+            seen["user's fallback"] = fallback.cluster
+        seen["named"] = (await eu[0].call(payment.charge, cluster="asia")).cluster
+        async with eu[0].call(payment.statement) as items:
+            seen["stream"] = await anext(items)
+        await eu[0].tasks.enqueue(place)
+        await trio.sleep(10)
+        assert not await findings(world, "peering")
+
+        await eu[0].tasks.enqueue(remind)
+        seen["anonymous"] = await eu[0].call(pay)
+        await trio.sleep(10)
+        assert await findings(world, "peering") == [
+            "peering us is taking calls to payment, which are failing over"
+        ]
+
+    layouts = {"eu": (1, shop, payment.service), "us": (1, payment.service)}
+    layouts["asia"] = layouts["us"]
+    run(scenario, seed, layouts, accounts={"ann": []})
+
+    abroad = {"named step": "us", "named": "asia", "plain task": "us", "anonymous": "us"}
+    abroad["named stub"] = "asia"
+    assert {name: cluster for name, cluster in seen.items() if cluster != "eu"} == abroad
+    assert len(seen) == 15
+
+
+@pytest.mark.guarantee("peering", "What doesn't fail over")
+@pytest.mark.parametrize("fault", ["handler", "crash", "hang"])
+@pytest.mark.parametrize("first", ["eu", "us"])
+def test_a_call_that_may_have_started_stays_in_that_cluster(
+    seed: int, first: str, fault: str
+) -> None:
+    payment = Payment()
+
+    async def scenario(world: Clusters) -> None:
+        hosts = {name: await start_client(world[name], payment.service) for name in ("eu", "us")}
+        await world.peer("eu", "us", failover=["payment"])
+        payment.unhealthy = {"eu"} - {first}
+        await trio.sleep(5)
+        assert await world["eu"][0].call(payment.charge) == Receipt(first)
+        payment.started.clear()
+
+        async def call() -> None:
+            with pytest.raises((microos.UncertainError, microos.RemoteError)):
+                await world["eu"][0].call(payment.charge, 5.0, timeout=60.0)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call)
+            await trio.sleep(0.05)
+            payment.unhealthy = set()
+            if fault == "handler":
+                payment.broken = {first}
+            else:
+                world[first].crash(hosts[first], silent=fault == "hang")
+
+    run(scenario, seed, {"eu": (1,), "us": (1,)})
+
+    assert set(payment.started) == {first}
+
+
+def test_a_task_of_a_service_that_is_only_imported_is_refused(seed: int) -> None:
+    payment = Payment()
+    shop = microos.Service("shop")
+
+    @shop.task
+    async def place() -> None:
+        task = microos.current_task()
+        await task.on_failure("refund", payment.refund)
+        await task.step("charge", payment.charge)
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+        await world.peer("eu", "us", services=["payment"])
+        tasks = eu[0].tasks
+        with pytest.raises(microos.RejectedError, match="tasks don't cross"):
+            await tasks.enqueue(payment.refund)
+        with pytest.raises(microos.RejectedError, match="tasks don't cross"):
+            await tasks.enqueue_many(payment.refund, [(), ()])
+        with pytest.raises(TypeError, match="not a task"):
+            await tasks.enqueue(microos.in_cluster("us", payment.charge))
+
+        saga = await tasks.enqueue(place)
+        with pytest.raises(microos.MicroosError, match="tasks don't cross"):
+            await saga.result(timeout=5)
+        assert not payment.started
+
+        # Once the service has run here, its tasks wait for it as any others do.
+        eu.crash(await start_client(eu, payment.service))
+        await trio.sleep(30)
+        await tasks.enqueue(payment.refund)
+
+    run(scenario, seed, {"eu": (1, shop), "us": (1, payment.service)})
