@@ -45,7 +45,7 @@ from microos.settings import Settings
 # Nothing inside the package imports `microos` itself, so these imports can't form a cycle.
 if TYPE_CHECKING:
     from microos._base.telemetry.span_recorder import span
-    from microos._endpoints.remote import in_cluster, remote
+    from microos._endpoints.remote import remote
     from microos._node.node import Node, current_node
     from microos._node.startup.open import open
     from microos.event._record import Event
@@ -84,7 +84,6 @@ __all__ = [
     "current_call",
     "current_node",
     "current_task",
-    "in_cluster",
     "middleware",
     "open",
     "remote",

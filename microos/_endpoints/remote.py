@@ -395,7 +395,7 @@ def in_cluster(cluster: str, callee: F) -> F:
         >>> @stock.rpc
         ... async def count(item: str) -> int:
         ...     return 5
-        >>> count_here = microos.in_cluster(node.cluster, count)
+        >>> count_here = microos.service.in_cluster(node.cluster, count)
         >>> await node.call(count_here, "book")
         5
     """

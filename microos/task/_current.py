@@ -158,7 +158,7 @@ class CurrentTask(Handle):
             name: Identifies the step within this task, with up to 128 characters.
             function: Any function, which runs right here, or an RPC handler or stub, which is
                 called through the node. Its return annotation is the type of the stored result.
-                A step never fails over to another cluster, but `in_cluster` can name one.
+                It never fails over, but `microos.service.in_cluster` can name another cluster.
             arguments: The function's positional arguments, which aren't stored.
             keywords: The function's keyword arguments.
 

@@ -12,6 +12,7 @@ import trio
 
 import microos
 from microos import testing
+from microos.service import in_cluster
 from microos.testing import Clusters
 
 pytestmark = pytest.mark.sim
@@ -135,6 +136,7 @@ def test_calls_stay_whatever_happens_to_our_own_instances(seed: int, is_peered_f
     run(scenario, seed, {"eu": (1,), "us": (1, payment.service)})
 
 
+@pytest.mark.slow
 def test_an_instance_that_comes_and_goes_without_a_quorum_keeps_calls_at_home(seed: int) -> None:
     payment = Payment()
 
@@ -171,7 +173,7 @@ def test_a_service_of_two_other_clusters_needs_a_name_or_failover(seed: int) -> 
             await eu[0].call(payment.charge)
         assert not payment.started
 
-        charge_in_asia = microos.in_cluster("asia", payment.charge)
+        charge_in_asia = in_cluster("asia", payment.charge)
         assert await eu[0].call(charge_in_asia, seconds=0, timeout=1.0) == Receipt("asia")
         answer = await eu.ask(0, "call", endpoint="payment.charge", in_cluster="us")
         assert answer == [{"cluster": "us"}]
@@ -206,8 +208,8 @@ def test_only_calls_that_mean_the_same_everywhere_fail_over(seed: int, has_split
     @shop.task
     async def remind() -> None:
         seen["plain task"] = await charge()
-        seen["named stub"] = (await microos.in_cluster("asia", payment.charge)(seconds=0)).cluster
-        seen["own stub"] = (await microos.in_cluster("eu", payment.charge)()).cluster
+        seen["named stub"] = (await in_cluster("asia", payment.charge)(seconds=0)).cluster
+        seen["own stub"] = (await in_cluster("eu", payment.charge)()).cluster
 
     @shop.task
     async def undo() -> None:
@@ -221,7 +223,7 @@ def test_only_calls_that_mean_the_same_everywhere_fail_over(seed: int, has_split
         seen["step"] = (await task.step("stub", payment.charge)).cluster
         seen["in a step"] = await task.step("function", charge)
         seen["behind a step"] = await task.step("nested", pay)
-        receipt = await task.step("named", microos.in_cluster("us", payment.charge))
+        receipt = await task.step("named", in_cluster("us", payment.charge))
         seen["named step"] = receipt.cluster
         raise ValueError("we don't deliver there")
 
@@ -318,7 +320,7 @@ def test_a_task_of_a_service_that_is_only_imported_is_refused(seed: int) -> None
         with pytest.raises(microos.RejectedError, match="tasks don't cross"):
             await tasks.enqueue_many(payment.refund, [(), ()])
         with pytest.raises(TypeError, match="not a task"):
-            await tasks.enqueue(microos.in_cluster("us", payment.charge))
+            await tasks.enqueue(in_cluster("us", payment.charge))
 
         saga = await tasks.enqueue(place)
         with pytest.raises(microos.MicroosError, match="tasks don't cross"):
