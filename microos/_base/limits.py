@@ -495,6 +495,9 @@ PEERINGS_MAX = 16
 PEERING_URLS_MAX = 8
 PEERING_AUDIT_RECORDS = 100
 
+PEERING_TOPICS_MAX = 256
+"""The offsets of one peering: for its patterns, the topics that wait, and removed patterns."""
+
 IMPORTED_SERVICES_MAX = 128
 """The services of all peerings together. They count toward a member's `SERVICES_PER_NODE`."""
 

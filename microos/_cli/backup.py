@@ -72,5 +72,6 @@ def _open_private(path: str, flags: int) -> int:
 def restore(target: CommandTarget, file: Path, **options: Any) -> None:
     data = file.read_bytes()
     with target._replace(timeout=max(target.timeout, RESTORE_TIMEOUT)).client() as client:
-        client.upload("restore", data, **options)
-    target.show({"file": str(file), "bytes": len(data)}, f"restored from {file}")
+        result = client.upload("restore", data, **options)
+    text = "\n".join([f"restored from {file}", *result.get("notices", ())])
+    target.show({"file": str(file), "bytes": len(data), **result}, text)

@@ -92,6 +92,8 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """The number of state machine chunks. The remaining chunks are event files."""
     format: int = 0
     """The format version, which backups share with data directories. It is 0 if unknown."""
+    cluster_id: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
+    """The ID of the cluster that was backed up, in hexadecimal. 0.6 didn't record it."""
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):
@@ -135,7 +137,7 @@ async def backup(
         # An observer can't tell whether there are tasks. A restore leaves them as they are.
         log_event(kernel.telemetry.emit, "warning", "node.backup_lacks_tasks")
 
-    header = BackupHeader(epoch=epoch, state=len(state_chunks), format=FORMAT)
+    header = BackupHeader(epoch, len(state_chunks), FORMAT, kernel.local.cluster_id.hex())
     chunks = [encode(header), *state_chunks]
     if events is not None:
         room = limits.SNAPSHOT_MAX - sum(map(len, chunks))
@@ -197,6 +199,7 @@ async def _event_files(events: EventLog, room: int) -> list[bytes]:
 async def restore(
     kernel: Kernel,
     events: EventLog,
+    imports: peerings.PeeringStateMachine,
     rejections: RejectionAuditor,
     data: bytes,
     *,
@@ -212,11 +215,23 @@ async def restore(
         state_chunks = chunks[: header.state]
         files = [_decode_file(chunk) for chunk in chunks[header.state :]]
         data_by_name = {file.name: file.data for file in files}
+
+        # Note which peerings this cluster has, before the backup's take their place.
+        running = dict(imports.peerings)
+
+        def on_replaced(numbers: set[int], epoch: int) -> None:
+            imports.pause_all_except(running)
+            if event_state_machine.NUMBER in numbers:
+                log = events.state_machine
+                log.receive(data_by_name)
+                source = header.cluster_id or _guess_cluster_id(kernel, position)
+                log.provenance = log.provenance.after_restore(source, header.epoch, log.last, epoch)
+
         await kernel.epochs.replace_state(
             state_chunks,
             after=header.epoch,
             time=position.time,
-            on_replaced=lambda: events.state_machine.receive(data_by_name),
+            on_replaced=on_replaced,
             timeout=timeout,
         )
     except (StorageError, RemoteProtocolError) as error:
@@ -226,6 +241,12 @@ async def restore(
             f"the backup cannot be restored; nothing was changed: {problem}",
             reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",
         ) from error
+
+
+def _guess_cluster_id(kernel: Kernel, position: SnapshotMark) -> str:
+    """Return our own ID if a backup of 0.6 lists one of our members, and otherwise nothing."""
+    is_ours = set(position.configuration.members()) & set(kernel.log.configuration.members())
+    return kernel.local.cluster_id.hex() if is_ours else ""
 
 
 def _describe_problem(error: StorageError | RemoteProtocolError) -> str:

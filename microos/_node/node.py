@@ -608,7 +608,8 @@ class Node(NodeHandle):
 
         Locks and in-memory buckets are unaffected, and new fencing tokens are greater than all
         earlier ones. Changes that other nodes make during the restore are lost. If the call is
-        cancelled, the data may or may not have been replaced.
+        cancelled, the data may or may not have been replaced. A peering that this cluster didn't
+        already have is paused until you repeat `microos peering add`.
 
         Args:
             data: A backup, as returned by `backup`.
@@ -637,6 +638,7 @@ class Node(NodeHandle):
         await restore(
             self._kernel,
             self._event_log(),
+            self._features.peering.state_machine,
             self._features.auth_driver.issuer.rejections,
             data,
             allow_unauthenticated=allow_unauthenticated,

@@ -13,6 +13,11 @@ from microos.discovery._registration import check_name
 from microos.event._topic import check_patterns, is_broker_topic
 from microos.settings import Settings
 
+IN_KAFKA = (
+    "are in Kafka (event.backend), so copy them with Kafka's own tools, such as MirrorMaker, and "
+    "leave --topic out of `microos peering export` and `microos peering add`"
+)
+
 
 def check_exportable(settings: Settings, services: Iterable[str], topics: Iterable[str]) -> None:
     """Raise `ValueError` unless these services and topic patterns may cross between clusters."""
@@ -25,10 +30,7 @@ def check_exportable(settings: Settings, services: Iterable[str], topics: Iterab
         if not is_broker_topic(pattern) or pattern.startswith(RESERVED_PREFIXES):
             raise ValueError(f"platform topics and dead letters can't be shared, got {pattern!r}")
         if settings.event.backend:
-            raise ValueError(
-                "this cluster's topics are in Kafka (event.backend), so copy them with Kafka's own "
-                "tools, such as MirrorMaker"
-            )
+            raise ValueError(f"this cluster's topics {IN_KAFKA}")
 
 
 def check_peering(settings: Settings, peering: Peering, *, allow_http: bool) -> None:

@@ -17,10 +17,9 @@ from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.security.access import EXPORT_SERVICE, EXPORT_TOPIC, Identity, acting_as
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import INDEX_BITS
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
-from microos._peering.checks import check_exportable
+from microos._peering.checks import IN_KAFKA, check_exportable
 from microos._peering.messages import (
     EVENTS_WAIT,
     CallRequest,
@@ -47,7 +46,7 @@ from microos.errors import (
 from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import CopyOffset
 from microos.event._parts import EventParts
-from microos.event._record import SPAN_HEADERS_AT, decode_record, is_redelivery
+from microos.event._record import SPAN_HEADERS_AT, EventRecord, decode_record, is_redelivery
 from microos.event._topic import matches_any
 from microos.router._middleware import EncodedContract
 from microos.router._routing import Routing
@@ -134,7 +133,9 @@ class Exports:
         services = {name: self._describe_service(name) for name in names}
         topics = [each for each in request.topics if self._is_topic_exported(peer, each)]
         cluster_id = self._kernel.local.cluster_id.hex()
-        return Catalog(cluster_id, services, tuple(topics), self._kernel.log.has_leader)
+        has_leader = self._kernel.log.has_leader
+        has_kafka = bool(self._kernel.settings.event.backend)
+        return Catalog(cluster_id, services, tuple(topics), has_leader, has_kafka=has_kafka)
 
     def _is_service_exported(self, peer: Identity, service: str) -> bool:
         return EXPORT_SERVICE + service in peer.scopes and self._may_export(services=[service])
@@ -212,53 +213,88 @@ class Exports:
         return matches_any(exported, pattern) and self._may_export(topics=[pattern])
 
     async def _read_events(self, peer: Identity, request: EventsRequest) -> EventBatch:
-        """Return the next events to export, leaving out redeliveries and imported copies."""
+        """Return the next events to export, and the reasons for the topics that have to wait."""
         # Deny the whole request. If we skipped the topic, the offset would pass its events.
         for pattern in request.topics:
             if not self._is_topic_exported(peer, pattern):
-                raise UnauthorizedError(f"topic {pattern!r} is not exported to this credential")
+                raise UnauthorizedError(f"topic {pattern!r} is refused: {self._why_not_exported()}")
         cluster_id = self._kernel.local.cluster_id.hex()
-        after = self._position_of(request.after, cluster_id)
-        until = self._kernel.runtime.clock.now() + EVENTS_WAIT
-        page = await self._events.store.read(after, EventFilter(request.topics), until=until)
-        # A node that is cut off from its cluster would claim forever that nothing has happened.
-        if page.position == after and not await self._auth.log.catch_up():
-            raise NoQuorumError("this node can't reach its cluster's leader, so it may lack events")
-        end = await self._events.store.end()
-
-        events = []
-        for stored in page.events:
-            record = decode_record(stored.record)
-            if not (record.cluster or is_redelivery(record)):
-                # Don't reveal the trace's baggage to the other cluster.
-                without_baggage = replace(record, span=record.span[:SPAN_HEADERS_AT])
-                events.append((stored.position, without_baggage))
-        self._authorize_topics(peer, {record.topic for _, record in events})
-
-        # Report if unread events may have been discarded. A new reader (at 0) has missed none.
-        has_gap = after > 0 and (after < page.expired or page.evicted > 0)
-        return EventBatch(tuple(events), CopyOffset(cluster_id, page.position), end, has_gap)
-
-    def _position_of(self, offset: CopyOffset, cluster_id: str) -> int:
-        """Return the position that an offset stands for in this cluster's log."""
-        group = self._kernel.log.group
-        if group is None or not cluster_id:
+        if self._kernel.log.group is None or not cluster_id:
             raise NoQuorumError("this node hasn't joined its cluster")
-        if offset.cluster_id == cluster_id:
-            return offset.position
-        # The offset is from a cluster that we have replaced. If we were restored from its backup,
-        # we continue its positions in a later epoch (a position's high bits), so it is still valid.
-        # Otherwise, all of our events are new to the reader.
-        is_restored = group.state_machines.epoch > offset.position >> INDEX_BITS
-        return offset.position if is_restored else 0
+        after = request.after.position if request.after.cluster_id == cluster_id else 0
 
-    def _authorize_topics(self, peer: Identity, topics: Iterable[str]) -> None:
+        store = self._events.store
+        before = await store.search(EventFilter(), limit=0)
+        events, position, has_gap = await self._scan(request, after)
+        # A node that is cut off from its cluster would claim forever that nothing has happened.
+        if request.topics and position == after and not await self._auth.log.catch_up():
+            raise NoQuorumError("this node can't reach its cluster's leader, so it may lack events")
+        log = await store.search(EventFilter(), limit=0)
+        if log.provenance != before.provenance:
+            raise UnavailableError("a backup was restored while we were reading the events")
         # The export may have ended while the request was waiting for events.
         if not self._auth.peers.is_current(peer):
             raise UnauthorizedError("the export has changed")
-        for topic in sorted(topics):
-            # The export allows this, unless a rule denies it.
-            self._kernel.access.check(f"event.read/{topic}", "", peer, public=True)
+
+        names = sorted({*request.waiting, *(record.topic for _, record in events)})
+        refused = {name: reason for name in names if (reason := self._refusal(peer, name))}
+        for index, (at, record) in enumerate(events):
+            if record.topic in refused:
+                events, position = events[:index], at - 1
+                break
+
+        # A new reader, which names no cluster, hasn't missed what was gone before it came.
+        has_gap = bool(request.after.cluster_id) and (has_gap or after < log.forgotten <= position)
+        offset = CopyOffset(cluster_id, position)
+        return EventBatch(tuple(events), offset, log.position, has_gap, log.provenance, refused)
+
+    async def _scan(
+        self, request: EventsRequest, position: int
+    ) -> tuple[list[tuple[int, EventRecord]], int, bool]:
+        """Return the events after a position, where they end, and whether some have expired."""
+        clock = self._kernel.runtime.clock
+        deadline = clock.now() + EVENTS_WAIT
+        events: list[tuple[int, EventRecord]] = []
+        room = request.size_max
+        has_gap = False
+        # Read on past pages with nothing to export, because an empty batch makes the reader pause.
+        while request.topics and not events and clock.now() < deadline:
+            page = await self._events.store.read(
+                position, EventFilter(request.topics), until=deadline
+            )
+            has_gap = has_gap or position < page.expired or page.evicted > 0
+            position = page.position
+            for stored in page.events:
+                if request.until is not None and stored.position > request.until:
+                    break
+                record = decode_record(stored.record)
+                if record.cluster or is_redelivery(record) or request.leaves_out(record.topic):
+                    continue
+                room -= len(stored.record)
+                if events and room < 0:
+                    return events, stored.position - 1, has_gap
+                # Don't reveal the trace's baggage to the other cluster.
+                without_baggage = replace(record, span=record.span[:SPAN_HEADERS_AT])
+                events.append((stored.position, without_baggage))
+            if request.until is not None and position >= request.until:
+                return events, request.until, has_gap
+        return events, position, has_gap
+
+    def _refusal(self, peer: Identity, name: str) -> str:
+        """Return why a topic or pattern can't be read, or an empty string if it can."""
+        if not self._is_topic_exported(peer, name):
+            return self._why_not_exported()
+        try:
+            if "*" not in name:  # The export allows this, unless a rule denies it.
+                self._kernel.access.check(f"event.read/{name}", "", peer, public=True)
+        except UnauthorizedError:
+            return "the policy denies it to this credential; change the rule for `event.read`"
+        return ""
+
+    def _why_not_exported(self) -> str:
+        if self._kernel.settings.event.backend:
+            return f"its topics {IN_KAFKA}"
+        return "it is not exported to this credential; add it to `microos peering export`"
 
 
 def rejection(error: MicroosError) -> tuple[int, bytes]:

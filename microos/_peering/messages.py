@@ -20,8 +20,10 @@ from msgspec import Meta
 from microos._base import limits
 from microos._kernel.membership.health import Health
 from microos.discovery._record import EndpointOptions
-from microos.event._log.state_machine import CopyOffset, Position
+from microos.event._log.provenance import Position, Provenance
+from microos.event._log.state_machine import CopyOffset
 from microos.event._record import EventRecord
+from microos.event._topic import matches_any
 from microos.rpc.messages import SPAN_BYTES, Count, Endpoint, Metadata
 
 PATH = "/api/v1/peering"
@@ -36,6 +38,7 @@ EVENTS_WAIT = 1.0
 _Name = Annotated[str, Meta(max_length=limits.TOPIC_LENGTH)]
 _Services = Annotated[tuple[_Name, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
 _Patterns = Annotated[tuple[_Name, ...], Meta(max_length=limits.TOPIC_PATTERNS)]
+_Topics = Annotated[tuple[_Name, ...], Meta(max_length=limits.PEERING_TOPICS_MAX)]
 
 
 class CatalogRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +63,8 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
     """Likewise, the requested topic patterns."""
     has_leader: bool = True
     """If not, the node may be cut off from instances that other nodes can reach."""
+    has_kafka: bool = False
+    """Whether the cluster's topics are in Kafka, so that it can't export any."""
 
 
 class CallRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -80,8 +85,20 @@ class CallResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class EventsRequest(msgspec.Struct, frozen=True, array_like=True):
-    topics: _Patterns
+    topics: _Topics
+    """The topics and patterns to read. Without any, the response only describes the log."""
     after: CopyOffset
+    until: Position | None = None
+    """The last position to read."""
+    without: _Topics = ()
+    """The topics and patterns to leave out, except for a topic that `topics` names."""
+    waiting: _Topics = ()
+    """Asks which of these topics and patterns are still refused."""
+    size_max: Count = BODY_MAX
+    """The bytes that the events may have. The first one is sent regardless."""
+
+    def leaves_out(self, topic: str) -> bool:
+        return topic not in self.topics and matches_any(self.without, topic)
 
 
 class EventBatch(msgspec.Struct, frozen=True, array_like=True):
@@ -93,4 +110,7 @@ class EventBatch(msgspec.Struct, frozen=True, array_like=True):
     end: Count
     """The position of the newest event on any topic."""
     has_gap: bool
-    """Whether events after the requested position have expired."""
+    """Whether events after the requested position have expired or been lost."""
+    provenance: Provenance = Provenance()
+    refused: Annotated[dict[_Name, str], Meta(max_length=2 * limits.PEERING_TOPICS_MAX)] = {}
+    """Why topics or patterns can't be read. The batch ends before their first event."""

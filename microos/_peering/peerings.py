@@ -9,9 +9,11 @@ Most clusters have no peering, so the other modules are imported on first use.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
+from math import inf
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -42,6 +44,9 @@ STATUS = "microos.peering.status"
 
 FORWARDERS = 3
 
+STANDBY_TIMEOUT = 1.0
+"""Seconds for which a standby waits to hear how the other forwarders are doing."""
+
 _decode_forwarded: Decoder[ForwardedCall] = Decoder(ForwardedCall)
 
 
@@ -52,6 +57,7 @@ class _MemberReport(msgspec.Struct, frozen=True, array_like=True):
     lag: float | None
     lost_at: float
     age: float
+    silence: float = inf
 
 
 @dataclass
@@ -105,7 +111,9 @@ class Peerings:
 
     # Administration.
 
-    async def add(self, peering: Peering, timeout: float, *, allow_http: bool) -> None:
+    async def add(
+        self, peering: Peering, timeout: float, *, allow_http: bool, keeps_ca: bool = False
+    ) -> None:
         """Try each of a peering's URLs, and then store it."""
         from microos._peering.checks import check_peering
 
@@ -115,6 +123,8 @@ class Peerings:
         known = self.state_machine.peerings.get(peering.name)
         if not peering.credential and known is not None and known.urls == peering.urls:
             peering = msgspec.structs.replace(peering, credential=known.credential)
+        if keeps_ca and known is not None:
+            peering = msgspec.structs.replace(peering, ca=known.ca)
         check_peering(self._kernel.settings, peering, allow_http=allow_http)
         for url in peering.urls:
             with clock.timeout_at(deadline - timeout / 4) as scope:
@@ -136,7 +146,7 @@ class Peerings:
             remote.close()
         if catalog.cluster_id == self._kernel.local.cluster_id.hex():
             raise RejectedError(f"{peering.urls[0]} leads to this cluster; use the other one's URL")
-        if missing := remote.missing_exports(catalog):
+        if missing := remote.missing_exports(catalog, peering.topics):
             raise RejectedError(missing)
 
     async def remove(self, name: str, timeout: float) -> bool:
@@ -184,16 +194,27 @@ class Peerings:
         assert self._events.log is not None
         reports = {}
         for name, duty in self._duties.items():
-            is_copying = duty.copier.is_active or duty.copier.is_standing_in
+            is_copying = duty.copier.is_copying and not duty.peering.is_paused
+            problems = [duty.importer.problem]
+            if is_copying and duty.importer.is_connected:
+                problems.append(duty.copier.problem)
             reports[name] = _MemberReport(
                 duty.importer.is_connected,
-                duty.importer.problem or (duty.copier.problem if is_copying else ""),
+                "; ".join(filter(None, problems)),
                 duty.importer.latency,
                 lag=duty.copier.lag if is_copying else None,
                 lost_at=self._events.log.state_machine.copy_offset(name).lost_at,
                 age=self._kernel.runtime.clock.now() - duty.began_at,
+                silence=duty.copier.silence,
             )
         return encode(reports)
+
+    async def _ask_silence(self, name: str, members: Sequence[str]) -> float:
+        """Return the seconds since any of these members made progress with a peering's events."""
+        reports, _ = await call_all(
+            self._kernel, STATUS, b"", dict[str, _MemberReport], STANDBY_TIMEOUT, nodes=members
+        )
+        return min([each[name].silence for each in reports.values() if name in each], default=inf)
 
     # Running the peerings.
 
@@ -218,7 +239,7 @@ class Peerings:
             if wanted is not None and name not in self._duties:
                 self._duties[name] = self._begin(wanted, rank=forwarders.index(me))
             if wanted is not None:
-                self._duties[name].copier.is_active = bool(wanted.topics) and me == forwarders[0]
+                self._duties[name].copier.ahead = forwarders[: forwarders.index(me)]
 
     def _begin(self, peering: Peering, rank: int) -> _Duty:
         from microos._peering.copier import EventCopier
@@ -230,11 +251,15 @@ class Peerings:
         importer = ServiceImporter(kernel, self._catalog, peering, remote)
         # The copier picks its own URL, because a node without a quorum still serves calls.
         event_source = RemoteCluster(kernel.runtime, peering, first_url=rank)
-        copier = EventCopier(kernel, self._events, peering, event_source)
+        ask_silence = partial(self._ask_silence, peering.name)
+        copier = EventCopier(kernel, self._events, peering, event_source, ask_silence)
         scope = trio.CancelScope()
 
         async def run() -> None:
             with closing(remote), closing(event_source), scope:
+                if peering.is_paused:
+                    importer.stay_down(peering.why_paused())
+                    await trio.sleep_forever()
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(importer.run)
                     if peering.topics:
@@ -253,6 +278,12 @@ class Peerings:
             raise UnavailableError(
                 f"{forwarded.endpoint} was not sent, because this member no longer imports it from "
                 f"{forwarded.cluster!r}; retry the call",
+                reason="connection_lost",
+            )
+        if duty.peering.is_paused:
+            raise UnavailableError(
+                f"{forwarded.endpoint} was not sent, because peering {forwarded.cluster!r} is "
+                f"down: {duty.peering.why_paused()}",
                 reason="connection_lost",
             )
         # The other cluster doesn't learn who is calling, so it is up to us to apply our rules.
@@ -276,6 +307,8 @@ def _summarize(peering: Peering, reports: list[_MemberReport]) -> PeeringStatus:
     if not latencies:
         state = "down"
         problem = problem or "no member has connected yet"
+    if peering.is_paused:
+        state, problem = "down", peering.why_paused()
     return PeeringStatus(
         peering.name,
         peering.urls,
@@ -287,6 +320,7 @@ def _summarize(peering: Peering, reports: list[_MemberReport]) -> PeeringStatus:
         lag=min([each.lag for each in reports if each.lag is not None], default=None),
         lost_at=max([each.lost_at for each in reports], default=0.0) or None,
         age=max([each.age for each in reports], default=0.0),
+        is_paused=peering.is_paused,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from itertools import cycle
@@ -18,6 +18,7 @@ from microos._kernel.net.http_client import (
     HttpResponse,
 )
 from microos._kernel.runtime import Runtime
+from microos._peering.checks import IN_KAFKA
 from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, Catalog, CatalogRequest
 from microos._peering.state_machine import Peering
 from microos.errors import (
@@ -97,11 +98,13 @@ class RemoteCluster:
     def try_next_url(self) -> None:
         self._url = (self._url + 1) % len(self._peering.urls)
 
-    def missing_exports(self, catalog: Catalog) -> str:
-        """Return a message about what we import although it isn't exported, or an empty string."""
+    def missing_exports(self, catalog: Catalog, topics: Sequence[str] = ()) -> str:
+        """Say which of our services and of these topics aren't exported, if there are any."""
         peering = self._peering
+        if topics and catalog.has_kafka:
+            return f"the topics of cluster {peering.name!r} {IN_KAFKA}"
         missing = [f"service {each!r}" for each in peering.services if each not in catalog.services]
-        missing += [f"topic {each!r}" for each in peering.topics if each not in catalog.topics]
+        missing += [f"topic {each!r}" for each in topics if each not in catalog.topics]
         if not missing:
             return ""
         return (
@@ -137,6 +140,7 @@ class RemoteCluster:
         body: bytes,
         timeout: float,
         size_max: int = BODY_MAX,
+        on_data: Callable[[], None] | None = None,
     ) -> bytes:
         """Send a request and return the response's body. Cancelling this closes the connection.
 
@@ -148,7 +152,9 @@ class RemoteCluster:
         path = f"{connection.target.path.rstrip('/')}{PATH}/{action}"
         with self._clock.timeout_at(self._clock.now() + timeout):
             try:
-                response = await self._http.post(connection, path, self._headers, body, size_max)
+                response = await self._http.post(
+                    connection, path, self._headers, body, size_max, on_data
+                )
             except HttpRequestError as error:
                 message = f"cluster {name!r}: {error}"
                 raise UncertainError(message, reason="connection_lost") from None

@@ -1,5 +1,8 @@
 """State machine 16: what this cluster imports from others. Exports are accounts."""
 
+import shlex
+from collections.abc import Mapping
+
 import msgspec
 
 from microos._base import limits
@@ -24,6 +27,19 @@ class Peering(msgspec.Struct, frozen=True, array_like=True):
     topics: tuple[str, ...]
     ca: str = ""
     """The certificates to trust, in PEM format, or an empty string for the system's."""
+    is_paused: bool = False
+    """Whether it came from a backup, and sends nothing until the operator adds it again."""
+
+    def why_paused(self) -> str:
+        words = ["microos", "peering", "add", self.name, *self.urls]
+        words += [word for each in self.services for word in ("--service", each)]
+        words += [word for each in self.topics for word in ("--topic", each)]
+        if not all(each.startswith("https:") for each in self.urls):
+            words.append("--allow-http")
+        return (
+            "it was restored from a backup, and is paused in case this cluster is only a copy; "
+            f"if it should use {self.name!r}, run `{shlex.join(words)}`"
+        )
 
     def __repr__(self) -> str:
         return f"<Peering {self.name}>"
@@ -92,6 +108,21 @@ class PeeringStateMachine(TypedStateMachine[AddPeering | RemovePeering, bool, _P
                 self.audit.append(record)
         events.append(PeeringsChanged())
         return existed
+
+    def pause_all_except(self, before: Mapping[str, Peering]) -> None:
+        """Pause the peerings that a restore has brought, unless we were running them `before`.
+
+        A cluster that only tests a backup would otherwise run its restored tasks against the other
+        region's real services. We can't tell it from a rebuilt production cluster, so both wait.
+        """
+        for name, restored in self.peerings.items():
+            old = before.get(name)
+            is_running = (
+                old is not None
+                and not old.is_paused
+                and (old.urls, old.credential) == (restored.urls, restored.credential)
+            )
+            self.peerings[name] = msgspec.structs.replace(restored, is_paused=not is_running)
 
     def _require_room(self, new: Peering) -> None:
         peerings = {**self.peerings, new.name: new}.values()

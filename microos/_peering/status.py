@@ -23,3 +23,5 @@ class PeeringStatus(msgspec.Struct, frozen=True):
     """The Unix time at which events were last found to have expired before they were copied."""
     age: float = 0.0
     """The seconds for which some member has been running the peering, or 0 if none responded."""
+    is_paused: bool = False
+    """Whether it is down because it was restored from a backup. `problem` says how to resume it."""

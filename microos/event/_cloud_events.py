@@ -37,6 +37,11 @@ def to_json(event: Event[Any], cluster: str) -> dict[str, Any]:
     """Return an event in the CloudEvents JSON format."""
     # Metadata overrides the defaults, but neither the event's identity nor its data.
     description = _default_attributes(event, cluster) | _metadata_attributes(event)
+    if event.cluster:
+        # Both the origin and the metadata are the other cluster's claims. We confine them to one
+        # segment below the peering's name, or it could pass its events off as ours.
+        claimed = _metadata_attributes(event).get("source", event.origin)
+        description["source"] = f"/{event.cluster}/{quote(claimed, safe='')}"
     identity = {
         "specversion": "1.0",
         "id": _original_id(event, description["source"]),

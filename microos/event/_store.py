@@ -19,6 +19,7 @@ import msgspec
 
 from microos.errors import UnavailableError
 from microos.event._log.chunk import EventFilter
+from microos.event._log.provenance import Provenance
 from microos.event._record import EventRecord, StoredEvent
 
 if TYPE_CHECKING:
@@ -61,6 +62,10 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
     """The number of skipped chunks, which a cluster without data directories had no memory for."""
     expired: int = 0
     """The position of the newest event that the log no longer retains, on any topic."""
+    provenance: Provenance = Provenance()
+    """Only a search with a limit of 0 sets this field and the next, for peerings."""
+    forgotten: int = 0
+    """The position of the newest event whose loss an operator has accepted."""
 
     def has_news(self, after: int) -> bool:
         """Return whether a reader at this position must see the page, rather than keep waiting."""

@@ -28,7 +28,10 @@ def check_peerings(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _problems(peering: PeeringStatus, snapshot: ClusterSnapshot) -> Iterator[tuple[str, str]]:
     """Yield each of a peering's problems, with its remedy."""
     name = peering.name
-    if peering.state != "connected":
+    if peering.is_paused:
+        problem, _, advice = peering.problem.partition("; ")
+        yield f"is down: {problem}", f"{advice}, and otherwise `microos peering remove {name}`"
+    elif peering.state != "connected":
         yield (
             f"is {peering.state}: {peering.problem}",
             f"check cluster {name}, its export, and the way to {format_names(peering.urls)}",

@@ -340,8 +340,8 @@ class CompositeStateMachine:
             chunks += _encode_chunks(number, state_machine.version, state_machine.snapshot_parts())
         return chunks
 
-    def replace(self, chunks: Sequence[bytes]) -> None:
-        """Restore the state machines contained in `chunks`, leaving the others untouched.
+    def replace(self, chunks: Sequence[bytes]) -> set[int]:
+        """Restore only the state machines contained in `chunks`, and return their numbers.
 
         Raises:
             RemoteProtocolError: If the chunks are invalid, in which case nothing is changed.
@@ -355,6 +355,7 @@ class CompositeStateMachine:
         except RemoteProtocolError:
             self.restore(before)
             raise
+        return numbers
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Restore all state from a snapshot, resetting any state machine that is missing from it.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from base64 import b64encode
+from collections import Counter
 from collections.abc import AsyncIterator
-from itertools import product
+from itertools import count, product
 from typing import Any
 
 import msgspec
@@ -26,6 +27,7 @@ from microos._peering.messages import (
     ExportedService,
 )
 from microos.discovery._record import EndpointOptions
+from microos.event._cloud_events import to_json
 from microos.event._log.state_machine import CopyOffset
 from microos.event._record import FAILED_GROUP, EventRecord
 from microos.rpc.messages import ErrorSubclass, FailureFrame
@@ -147,6 +149,7 @@ def response(body: bytes, status: int = 200, media_type: str = MEDIA_TYPE) -> by
     return f"{head}\r\nconnection: close\r\n\r\n".encode() + body
 
 
+ORDER = EventRecord("order.placed", "", "", 0, "us", encode(1))
 OVERLOADED = FailureFrame(1, None, "OverloadedError", "", "")
 
 
@@ -167,6 +170,8 @@ class HostileProvider:
         if action == "catalog":
             service = ExportedService("passing", {"quote": EndpointOptions()})
             return response(encode(Catalog("x", {"rate": service, "bank": service}, ("order.*",))))
+        if action == "events" and not msgspec.msgpack.decode(request.body)[0]:  # It has no topics.
+            return response(encode(EventBatch((), CopyOffset("x", 0), 1, False)))
         data = self.call if action == "call" else self.events
         if not data:
             await trio.sleep(10)
@@ -244,8 +249,7 @@ def test_a_bad_response_fails_the_call_and_nothing_is_sent_twice(
 )
 def test_a_provider_can_add_only_valid_events_on_the_named_topics(changes: Any, seed: int) -> None:
     provider = HostileProvider()
-    record = EventRecord("order.placed", "", "", 0, "us", encode(1))
-    events = ((1, msgspec.structs.replace(record, **changes)),)
+    events = ((1, msgspec.structs.replace(ORDER, **changes)),)
     provider.events = response(encode(EventBatch(events, CopyOffset("x", 1), 1, False)))
 
     @testing.cluster(1, seed=seed, backend="trio")
@@ -257,6 +261,57 @@ def test_a_provider_can_add_only_valid_events_on_the_named_topics(changes: Any, 
         assert status["state"] == "degraded"
         assert "invalid response" in status["problem"]
         assert not await nodes[0].events.search("**")
+
+    scenario()
+
+
+@pytest.mark.parametrize(
+    "batch",
+    [
+        lambda n: EventBatch((), CopyOffset("x", 1), 1 << 60, False),
+        lambda n: EventBatch((), CopyOffset("x", n), 1 << 60, False),
+        lambda n: EventBatch((), CopyOffset("x", n), n, True),
+        lambda n: EventBatch((), CopyOffset(str(n), n), n, False),
+        lambda n: EventBatch((), CopyOffset("x", n), n, False, refused={f"order.{n}": "no"}),
+        lambda n: EventBatch(((1, ORDER),) * (n % 2), CopyOffset("x", 1), 9, False),
+    ],
+    ids=["behind", "moving", "gap", "rebuilt", "refused", "repeated"],
+)
+def test_a_provider_cannot_make_its_importer_poll_nonstop(batch: Any, seed: int) -> None:
+    numbers = count(2)
+
+    class Provider(HostileProvider):
+        async def respond(self, request: ReceivedRequest) -> bytes:
+            if request.path.endswith("/catalog"):
+                service = ExportedService("passing", {"quote": EndpointOptions()})
+                catalog = Catalog("x", {"rate": service}, ("order.*",), has_leader=False)
+                return response(encode(catalog))
+            return response(encode(batch(next(numbers))))
+
+    @testing.cluster(1, seed=seed, backend="trio")
+    async def scenario(nodes: testing.Cluster) -> None:
+        server = await Provider().connect(nodes)
+        await nodes.sleep(20)
+
+        requests = Counter(each.path.rpartition("/")[2] for each in server.requests)
+        assert requests["events"] <= 2 * 21  # Only a response leads to a commit.
+        assert requests["catalog"] <= 2 * 22
+        assert len(nodes.logged("peering.events_lost")) <= 1
+        assert len(await nodes[0].events.search("**")) <= 1
+
+    scenario()
+
+
+@pytest.mark.parametrize("metadata", [{}, {"source": "/eu/shop"}, {"Source": "../eu/shop"}])
+def test_a_provider_cannot_pass_its_events_off_as_the_importers(metadata: Any, seed: int) -> None:
+    @testing.clusters({"eu": (1,), "us": (1,)}, seed=seed)
+    async def scenario(world: testing.Clusters) -> None:
+        await world.peer("eu", "us", topics=["order.*"])
+        await world["us"][0].events.topic("order.placed", int).publish(1, metadata=metadata)
+        await world["eu"].sleep(2)
+
+        (event,) = await world["eu"][0].events.search("order.placed")
+        assert to_json(event, "eu")["source"].split("/")[:-1] == ["", "us"]
 
     scenario()
 

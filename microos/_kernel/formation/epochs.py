@@ -184,7 +184,7 @@ class EpochMonitor:
         *,
         after: int,
         time: int,
-        on_replaced: Callable[[], None],
+        on_replaced: Callable[[set[int], int], None],
         timeout: float,
     ) -> None:
         """Start a new cluster epoch, replacing the contents of selected state machines.
@@ -194,7 +194,8 @@ class EpochMonitor:
             after: An epoch number. The new epoch is greater than both `after` and the current
                 epoch.
             time: The snapshot's log time, in microseconds.
-            on_replaced: Called before the new epoch starts.
+            on_replaced: Called before the new epoch starts, with the numbers of the replaced state
+                machines and of that epoch. What it changes is part of the new state.
 
         Raises:
             NoQuorumError: If a majority doesn't respond in time. Nothing has changed.
@@ -215,10 +216,11 @@ class EpochMonitor:
 
         # There must be no `await` from here until `_end`, or the old epoch's group could apply
         # further entries to the replaced state.
-        state_machines.replace(chunks)
+        replaced = state_machines.replace(chunks)
         # Log time must not run backward, either for the kept state or for the restored one.
         state_machines.time = max(state_machines.time, time)
-        on_replaced()
+        epoch = max(state_machines.epoch, after) + 1
+        on_replaced(replaced, epoch)
 
         is_superseded = False
 
@@ -236,7 +238,6 @@ class EpochMonitor:
                 await self._clock.sleep_until(self._clock.now() + FOLLOWED_POLL_INTERVAL)
 
             await self._parts.state_machines.save_files()  # The new snapshot refers to them.
-            epoch = max(state_machines.epoch, after) + 1
             return await self._files.begin_epoch(epoch, state_machines)
 
         # Wait until the old group is gone, or `wait_ready` would report that group's readiness.

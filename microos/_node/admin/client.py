@@ -208,12 +208,13 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             if not is_heartbeat:
                 return decode_value(response.body)
 
-    def upload(self, operation: str, data: bytes, **options: Any) -> None:
-        """Call an operation with one piece of `data` after another."""
+    def upload(self, operation: str, data: bytes, **options: Any) -> Any:
+        """Call an operation with one piece of `data` after another, and return its last result."""
         # Even empty data is sent, so that the node rejects it.
         for start in range(0, max(len(data), 1), limits.MIB):
             end = start + limits.MIB
-            self.call(operation, data=data[start:end], is_last=end >= len(data), **options)
+            result = self.call(operation, data=data[start:end], is_last=end >= len(data), **options)
+        return result
 
     def stream(self, operation: str, /, **arguments: Any) -> ControlStream:
         """Start an admin operation that streams its results."""

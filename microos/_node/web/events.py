@@ -4,7 +4,7 @@
 |---|---|
 | topic | `type` |
 | ID | `id`; a received event gets `SOURCE ID`, because only the pair is unique |
-| origin | `source`, as `/CLUSTER/ORIGIN` |
+| origin | `source`, as `/CLUSTER/ORIGIN`, or always `/PEERING/...` for an imported event |
 | key | `partitionkey`, falling back to `subject` |
 | time, position | `time`, `sequence` |
 | trace | `traceparent`, `tracestate` |

@@ -216,8 +216,9 @@ class EventLog:
                 event_filter, limit=limit, offset=offset, reverse=reverse
             )
         end = self.state_machine.last
-        if not limit:
-            return EventPage((), end)  # This is how `RemoteLog.end` asks for the end.
+        if not limit:  # This is how `RemoteLog.end` asks for the end.
+            state = self.state_machine
+            return EventPage((), end, provenance=state.provenance, forgotten=state.forgotten)
         results = _SearchResults(limit=limit, offset=offset)
         start = end + 1 if reverse else 0
         evicted = await self._scan(event_filter, start, results.take, reverse=reverse)

@@ -18,6 +18,7 @@ Retention is based on the timestamps in the Raft log, so every node removes the 
 
 from collections import Counter, deque
 from collections.abc import Container, Mapping
+from math import inf
 from typing import Annotated
 
 import msgspec
@@ -29,6 +30,7 @@ from microos._base.types import SessionId, pack_position
 from microos.errors import ConflictError, LimitError, OverloadedError
 from microos.event._log.chunk import EventChunk, decode_chunk
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
+from microos.event._log.provenance import ClusterIdText, Position, Provenance
 from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
@@ -48,7 +50,6 @@ SECOND = 1_000_000
 """One second of log time, which is counted in microseconds."""
 
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
-Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -113,13 +114,23 @@ class DiscardChunks(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The position of each chunk's first event."""
 
 
-class CopyOffset(msgspec.Struct, frozen=True, array_like=True):
-    """How far another cluster's log has been copied."""
+class ReadPosition(msgspec.Struct, frozen=True, array_like=True):
+    """How far we have read the events that a cluster has published in one epoch."""
 
-    cluster_id: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
+    cluster_id: ClusterIdText
+    position: Position
+
+
+class CopyOffset(msgspec.Struct, frozen=True, array_like=True):
+    """How far another cluster's log has been copied (`_peering/offsets.py`)."""
+
+    cluster_id: ClusterIdText = ""
     position: Position = 0
+    """This holds for all topics. Only 0.6 has stored it, but requests and responses use it too."""
     lost_at: float = 0.0
     """The Unix time at which events were last found to have expired before they were copied."""
+    topics: dict[str, tuple[ReadPosition, ...]] = {}
+    """The offset of each topic or pattern."""
 
 
 class CopyEvents(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -211,6 +222,8 @@ class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     is_paused: bool = False
     expired: int = 0
     copy_offsets: dict[str, CopyOffset] = {}
+    provenance: Provenance = Provenance()
+    forgotten: int = 0
 
 
 class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
@@ -258,6 +271,9 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """The position of the newest event that has been removed."""
         self._copy_offsets = dict(state.copy_offsets)
         """By peering. They outlive it, so that adding it again copies no event twice."""
+        self.provenance = state.provenance
+        self.forgotten = state.forgotten
+        """The position of the newest event whose loss an operator has accepted."""
 
         # The chunks in memory aren't part of the snapshot, so drop those that it no longer lists.
         files = {closed.file for closed in self.closed}
@@ -374,15 +390,20 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             if event.topic in self.retention.quotas:
                 added[event.topic] = added.get(event.topic, 0) + size
         for topic, size in added.items():
-            quota = self.retention.quotas[topic]
-            used = self._topics.get(topic, 0) + self._closed_topics[topic]
-            if used + size > quota:
+            if size > self.room(topic):
+                quota = self.retention.quotas[topic]
+                used = quota - self.room(topic)
                 raise LimitError(
                     f"topic {topic!r} would exceed its quota of {quota} bytes ({used} in use); "
                     "increase the quota with `microos event retention` or wait for old events to "
                     "expire",
                     reason="quota",
                 )
+
+    def room(self, topic: str) -> float:
+        """Return the bytes that are left of a topic's quota, which is infinite by default."""
+        used = self._topics.get(topic, 0) + self._closed_topics[topic]
+        return self.retention.quotas.get(topic, inf) - used
 
     def _append(self, event: EventRecord, data: bytes, stamp: CommandStamp) -> int:
         """Add an event to the open chunk, or to a new one if need be, and return its position."""
@@ -449,6 +470,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         removed = [closed for closed in self.closed if closed.first in firsts]
         self.closed = deque(closed for closed in self.closed if closed.first not in firsts)
         for closed in removed:
+            self.forgotten = max(self.forgotten, closed.last)
             self._deduct(closed)
             if self.keeps_files:
                 self.discarded.add(closed.file)
@@ -523,6 +545,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self.is_paused,
             self.expired,
             self._copy_offsets,
+            self.provenance,
+            self.forgotten,
         )
 
     def check(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -474,14 +474,14 @@ def test_a_backlog_that_exceeds_the_importers_quota_is_copied_bit_by_bit(seed: i
         await eu.retention(seconds=10, quotas={"order.placed": 10_000})
         for _ in range(15):
             await us.topic("order.placed", str).publish("x" * 1000)
-        await us.topic("order.paid", int).publish(1)
+        await us.topic("order.placed", str).publish("last")
         await world.peer("eu", "us", topics=["order.*"])
         await trio.sleep(3)
         assert "quota" in (await status_of(world, "eu"))["problem"]
 
         with trio.fail_after(60):  # The first copies have to expire.
-            async with aclosing(eu.topic("order.paid", int).subscribe(after=0)) as paid:
-                await anext(paid)
+            while "last" not in [each.value for each in await eu.search("order.placed")]:  # noqa: ASYNC110
+                await trio.sleep(1)
         await trio.sleep(1)
         assert (await status_of(world, "eu"))["state"] == "connected"
 

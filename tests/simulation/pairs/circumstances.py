@@ -241,8 +241,19 @@ async def _restore_after(world: World, disaster: Callable[[], Awaitable[None]]) 
         with site.outage():
             await disaster()
             await site.operate(lambda node: node.restore(backup))
+            await site.retry(lambda: _resume_peerings(site))
         lost.until = now()
         await site.whole()
+
+
+async def _resume_peerings(site: Site) -> None:
+    """Run the command that a paused peering asks for, as the backup runbook says."""
+    number = site.random.choice([each.number for each in site.members if each.node is not None])
+    token = site.nodes.token("microos-admin") if site.nodes._identities else ""
+    for peering in await site.nodes.ask(number, "peering.list", token=token):
+        if peering["is_paused"]:
+            same = {key: peering[key] for key in ("name", "urls", "services", "topics")}
+            await site.nodes.ask(number, "peering.add", token=token, allow_http=True, **same)
 
 
 @event

@@ -34,12 +34,6 @@ DEFECTS = (
         example="one_machine peered spike",
     ),
     Defect(
-        "a rebuilt provider's events are skipped",
-        needs="peered restore_into_new_cluster",
-        symptoms=("skipped events",),
-        example="peered restore_into_new_cluster",
-    ),
-    Defect(
         "a restored group waits for dead consumers",
         needs="backups_with_events restore_in_place|restore_into_new_cluster",
         symptoms=(

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.security.access import ADMIN, actor, on_behalf_of
-from microos._node.admin.output import Acknowledged
 from microos._node.admin.parameters import HIDDEN
 from microos._node.admin.registry import AdminCaller, operation
+from microos._node.internals import features_of
 from microos.errors import LimitError
 
 if TYPE_CHECKING:
@@ -53,6 +53,11 @@ async def backup(
         yield data[start : start + limits.MIB]
 
 
+class Restored(Struct):
+    notices: list[str]
+    """What the operator has left to do."""
+
+
 # The backup is uploaded in chunks, so that the node can authorize the client before buffering a
 # large amount of data.
 @operation("restore", scope=ADMIN, confirm="the cluster's current data will be overwritten")
@@ -63,7 +68,7 @@ async def restore(
     is_last: Annotated[bool, HIDDEN],
     allow_unauthenticated: bool = False,
     caller: AdminCaller,
-) -> Acknowledged:
+) -> Restored:
     """Restore the cluster's durable data from a backup.
 
     This replaces the config, accounts, policy and durable buckets with those in FILE, and discards
@@ -71,7 +76,8 @@ async def restore(
     and fencing tokens continue to increase monotonically.
 
     If all machines were lost, first start a new cluster with the same cluster secret and label,
-    then restore the backup into it.
+    then restore the backup into it. Peerings that the cluster didn't already have are paused until
+    you repeat `microos peering add`, so that a test of the backup can't call production.
 
     Args:
         allow_unauthenticated: Accept a backup that isn't encrypted. Someone else could have forged
@@ -83,10 +89,13 @@ async def restore(
     if len(caller.upload) + len(data) > 2 * limits.SNAPSHOT_MAX:
         raise LimitError("the file is too large to be a microos backup")
     caller.upload += data
-    if is_last:
-        contents = bytes(caller.upload)
-        caller.upload.clear()
-        await node.restore(
-            contents, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
-        )
-    return Acknowledged()
+    if not is_last:
+        return Restored([])
+    contents = bytes(caller.upload)
+    caller.upload.clear()
+    await node.restore(
+        contents, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
+    )
+    peerings = features_of(node).peering.state_machine.peerings.values()
+    paused = [each for each in peerings if each.is_paused]
+    return Restored([f"peering {each.name} is down: {each.why_paused()}" for each in paused])

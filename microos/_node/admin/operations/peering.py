@@ -111,21 +111,23 @@ async def add(
     ] = "",
     services: Services = (),
     topics: Topics = (),
-    ca: Certificates = "",
+    ca: Certificates | None = None,
     allow_http: bool = False,
     timeout: float,
 ) -> PeeringChanged:
     """Import services and topics from another cluster.
 
     Each URL is that of the other cluster's HTTP API, without /api/v1, and must work now. Running
-    the command again replaces the peering, and continues copying events where it had stopped.
+    the command again replaces the peering, and continues copying events where it had stopped. That
+    also resumes a peering that a restore has paused.
 
     Args:
         credential: What `microos peering export` printed in the other cluster. An existing peering
             keeps its credential without it, unless the URLs change.
         services: Import this service.
         topics: Copy the durable events of this topic or pattern.
-        ca: Trust these certificates, instead of the system's.
+        ca: Trust these certificates, instead of the system's. An existing peering keeps its
+            certificates without it, and an empty file such as /dev/null goes back to the system's.
         allow_http: Allow unencrypted connections beyond loopback.
 
     Examples:
@@ -134,8 +136,10 @@ async def add(
     from microos._peering.state_machine import Peering
 
     distinct_services = tuple(dict.fromkeys(services))
-    peering = Peering(name, urls, credential, distinct_services, topics, ca)
-    await features_of(node).peering.add(peering, timeout, allow_http=allow_http)
+    peering = Peering(name, urls, credential, distinct_services, topics, ca or "")
+    await features_of(node).peering.add(
+        peering, timeout, allow_http=allow_http, keeps_ca=ca is None
+    )
     return PeeringChanged(name)
 
 

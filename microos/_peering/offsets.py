@@ -1,0 +1,152 @@
+"""Decides which events of another cluster's log we still have to copy. This does no I/O.
+
+**Each imported pattern has its own offset**, so that one can wait while the others go on. We always
+read for those that are furthest behind, and only up to the next offset. They therefore merge again,
+and are normally all copied by one request, in the log's order.
+
+Patterns may overlap, so an event counts as copied if *any* pattern that matches it has passed it,
+even one that is no longer imported. The exception is a topic that has an offset under its own name,
+for which only that one counts. That is how a single topic of `order.*` stays behind.
+
+**An offset has a position for each cluster and epoch that it has read from.** One wouldn't do,
+because a restore can bring back a log that we had left. Say we have copied cluster A, and then
+polled its empty replacement B. When B restores A's backup, we need to know how far we got in A.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos._peering.messages import EventsRequest
+from microos.errors import LimitError
+from microos.event._log.provenance import Provenance, epoch_of
+from microos.event._log.state_machine import CopyOffset, ReadPosition
+from microos.event._topic import matches_any, topic_matches
+
+EPOCHS_MAX = 8
+"""How many of its latest positions an offset keeps."""
+
+
+class TopicOffsets:
+    """A peering's stored offsets, as they apply to the log that the other cluster has now.
+
+    Args:
+        patterns: What the peering imports.
+        cluster_id, provenance: These describe the other cluster's log.
+    """
+
+    def __init__(
+        self, stored: CopyOffset, patterns: Sequence[str], cluster_id: str, provenance: Provenance
+    ) -> None:
+        self.stored = stored
+        self._patterns = patterns
+        self._cluster_id = cluster_id
+        self._provenance = provenance
+
+    def names(self) -> list[str]:
+        """Return the imported patterns, and those of their topics that have their own offsets."""
+        topics = [each for each in self.stored.topics if "*" not in each]
+        imported = [each for each in topics if matches_any(self._patterns, each)]
+        return list(dict.fromkeys([*self._patterns, *imported]))
+
+    def next_request(self, waiting: Collection[str]) -> EventsRequest:
+        """Return the request for whatever is furthest behind, other than the `waiting` names."""
+        names = self.names()
+        ready = {each: self._position_of(each) for each in names if each not in waiting}
+        after = min(ready.values(), default=0)
+        topics = [each for each, position in ready.items() if position == after]
+
+        patterns = {each: self._position_of(each) for each in self.stored.topics if "*" in each}
+        without = [each for each, position in patterns.items() if position > after]
+        without += [each for each in (*names, *waiting) if "*" not in each and each not in topics]
+        without = list(dict.fromkeys(without))
+        if max(len(without), len({*names, *waiting})) > limits.PEERING_TOPICS_MAX:
+            raise LimitError(
+                "too many topics are denied or at their quota, so all of them wait; allow them, "
+                "or repeat `microos peering add` with narrower patterns"
+            )
+
+        # Without a cluster ID, we are a new reader, which hasn't missed the events that are gone.
+        has_read = any(map(self._read_by, topics))
+        return EventsRequest(
+            tuple(topics),
+            CopyOffset(self._cluster_id if has_read else "", after),
+            until=min([each for each in (ready | patterns).values() if each > after], default=None),
+            without=tuple(without),
+        )
+
+    def advance(self, request: EventsRequest, positions: Iterable[int]) -> None:
+        """Move the offsets of a request's topics past these positions, which must ascend."""
+        offsets = dict(self.stored.topics)
+        for name in request.without:
+            if "*" not in name:  # Its pattern is about to move on without it.
+                offsets[name] = self._read_by(name)[-EPOCHS_MAX:]
+        last_by_epoch = {epoch_of(each): each for each in positions}
+        read = [ReadPosition(self.publisher_of(each), each) for each in last_by_epoch.values()]
+        for name in request.topics:
+            offsets[name] = _furthest([*self._read_by(name), *read])[-EPOCHS_MAX:]
+        self.stored = replace(self.stored, topics=offsets)
+
+        # A topic that has caught up with its pattern needs no offset of its own.
+        for name in request.topics:
+            if name not in self._patterns and {*offsets[name]} == {*self._read_by_patterns(name)}:
+                del offsets[name]
+        # Those of removed patterns stay while there is room, in case they are imported again.
+        surplus = len(offsets) - limits.PEERING_TOPICS_MAX
+        if surplus > 0:
+            names = self.names()
+            for name in [each for each in offsets if each not in names][:surplus]:
+                del offsets[name]
+
+    def publisher_of(self, position: int) -> str:
+        """Return the ID of the cluster in which the event at a position was published."""
+        restored = self._provenance.find(position)
+        if restored is None:
+            return self._cluster_id
+        if restored.cluster_id:
+            return restored.cluster_id
+        # A backup of 0.6 doesn't name its cluster, so assume the first other one that we have read.
+        known = [each.cluster_id for read in self.stored.topics.values() for each in read]
+        others = (each for each in (self.stored.cluster_id, *known) if each != self._cluster_id)
+        return next(filter(None, others), "")
+
+    def _position_of(self, name: str) -> int:
+        """Return the position in today's log up to which a topic or pattern has been copied."""
+        found = [0]
+        for read in self._read_by(name):
+            if read.cluster_id != self.publisher_of(read.position):
+                continue  # The same position means another event in this log.
+            if restored := self._provenance.find(read.position):
+                found.append(min(read.position, restored.last))
+            elif epoch_of(read.position) >= self._provenance.since:
+                found.append(read.position)
+            # Otherwise, a restore has undone that whole epoch.
+        return max(found)
+
+    def _read_by(self, name: str) -> tuple[ReadPosition, ...]:
+        if "*" not in name and name in self.stored.topics:
+            return self.stored.topics[name]
+        return self._read_by_patterns(name)
+
+    def _read_by_patterns(self, name: str) -> tuple[ReadPosition, ...]:
+        stored = self.stored
+        # 0.6 had a single offset, and didn't record for which topics.
+        read = [ReadPosition(stored.cluster_id, stored.position)] if stored.cluster_id else []
+        for pattern, positions in stored.topics.items():
+            if "*" in pattern and (pattern == name or topic_matches(pattern, name)):
+                read += positions
+        return _furthest(read)
+
+
+def _furthest(positions: Iterable[ReadPosition]) -> tuple[ReadPosition, ...]:
+    """Return the furthest position in each cluster's epochs, ending with the last to move."""
+    furthest: dict[tuple[str, int], ReadPosition] = {}
+    for each in positions:
+        key = each.cluster_id, epoch_of(each.position)
+        if key not in furthest or furthest[key].position < each.position:
+            furthest.pop(key, None)
+            furthest[key] = each
+    return tuple(furthest.values())
