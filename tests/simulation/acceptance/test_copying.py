@@ -266,7 +266,12 @@ def test_a_restored_copy_of_a_cluster_leaves_production_alone_until_it_is_told(s
 
 
 @pytest.mark.parametrize("side", ["eu", "us"])
-def test_topics_that_move_to_kafka_are_refused_while_calls_go_on(side: str, seed: int) -> None:
+def test_topics_that_move_to_kafka_are_refused_while_calls_go_on(
+    side: str, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Only the setting matters, and Kafka's client can't run in virtual time.
+    monkeypatch.setattr("microos.event._parts._open_broker", lambda kernel: None)
+
     @simulate(seed, {"eu": (1,), "us": (1, rate)})
     async def scenario(world: Clusters) -> None:
         eu, us = world["eu"], world["us"]
