@@ -310,7 +310,7 @@ class EventCopier:
         self, batch: EventBatch, offsets: TopicOffsets
     ) -> tuple[list[tuple[int, bytes]], int]:
         """Return the copies up to the first that exceeds its quota, and where to continue."""
-        copies = []
+        copies: list[tuple[int, bytes]] = []
         sizes: dict[str, int] = {}
         for position, record in batch.events:
             copy = self._copy_of(record, position, offsets.publisher_of(position))

@@ -119,6 +119,7 @@ class Peerings:
 
         clock = self._kernel.runtime.clock
         deadline = clock.now() + timeout
+        await self._auth.log.catch_up()  # Another node may just have added or restored the peering.
         # A repeated `export > FILE` prints no credential, and so empties the file that held it.
         known = self.state_machine.peerings.get(peering.name)
         if not peering.credential and known is not None and known.urls == peering.urls:
@@ -259,7 +260,7 @@ class Peerings:
             with closing(remote), closing(event_source), scope:
                 if peering.is_paused:
                     importer.stay_down(peering.why_paused())
-                    await trio.sleep_forever()
+                    await kernel.runtime.clock.sleep_until(inf)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(importer.run)
                     if peering.topics:

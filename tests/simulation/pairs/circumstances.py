@@ -240,20 +240,32 @@ async def _restore_after(world: World, disaster: Callable[[], Awaitable[None]]) 
         backup = await site.operate(lambda node: node.backup(events=world.backups_have_events))
         with site.outage():
             await disaster()
-            await site.operate(lambda node: node.restore(backup))
-            await site.retry(lambda: _resume_peerings(site))
+            await site.operate(lambda node: _restore(site, node, backup))
         lost.until = now()
         await site.whole()
 
 
-async def _resume_peerings(site: Site) -> None:
-    """Run the command that a paused peering asks for, as the backup runbook says."""
-    number = site.random.choice([each.number for each in site.members if each.node is not None])
-    token = site.nodes.token("microos-admin") if site.nodes._identities else ""
-    for peering in await site.nodes.ask(number, "peering.list", token=token):
-        if peering["is_paused"]:
-            same = {key: peering[key] for key in ("name", "urls", "services", "topics")}
-            await site.nodes.ask(number, "peering.add", token=token, allow_http=True, **same)
+async def _restore(site: Site, node: microos.Node, backup: bytes) -> None:
+    """Restore a backup, and add each paused peering again, as the backup runbook says."""
+    number = next(each.number for each in site.members if each.node is node)
+    await node.restore(backup)
+
+    async def resume() -> None:
+        if not any(each.number == number and each.node for each in site.members):
+            raise microos.UnavailableError("the machine that has restored the backup is down")
+        token = ""
+        if office := site.script_settings.get("auth"):
+            issued = await site.any_member().auth.issue(
+                office["client_id"], office["client_secret"]
+            )
+            token = issued.access_token
+        for peering in await site.nodes.ask(number, "peering.list", token=token):
+            if peering["is_paused"]:
+                same = {key: peering[key] for key in ("name", "urls", "services", "topics")}
+                await site.nodes.ask(number, "peering.add", token=token, allow_http=True, **same)
+
+    if site.imports:
+        await site.retry(resume)
 
 
 @event
