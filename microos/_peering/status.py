@@ -25,3 +25,5 @@ class PeeringStatus(msgspec.Struct, frozen=True):
     """The seconds for which some member has been running the peering, or 0 if none responded."""
     failover: tuple[str, ...] = ()
     """Those of the `services` whose calls may fail over to the other cluster."""
+    is_paused: bool = False
+    """Whether it is down because it was restored from a backup. `problem` says how to resume it."""

@@ -113,14 +113,15 @@ async def add(
     services: Services = (),
     failover: FailoverServices = (),
     topics: Topics = (),
-    ca: Certificates = "",
+    ca: Certificates | None = None,
     allow_http: bool = False,
     timeout: float,
 ) -> PeeringChanged:
     """Import services and topics from another cluster.
 
     Each URL is that of the other cluster's HTTP API, without /api/v1, and must work now. Running
-    the command again replaces the peering, and continues copying events where it had stopped.
+    the command again replaces the peering, and continues copying events where it had stopped. That
+    also resumes a peering that a restore has paused.
 
     Args:
         credential: What `microos peering export` printed in the other cluster. An existing peering
@@ -130,7 +131,8 @@ async def add(
         failover: Import this stateless service, and send it the calls that this cluster's own
             instances can't take.
         topics: Copy the durable events of this topic or pattern.
-        ca: Trust these certificates, instead of the system's.
+        ca: Trust these certificates, instead of the system's. An existing peering keeps its
+            certificates without it, and an empty file such as /dev/null goes back to the system's.
         allow_http: Allow unencrypted connections beyond loopback.
 
     Examples:
@@ -144,8 +146,10 @@ async def add(
             f"a peering can import {limits.ACCOUNT_ITEMS} services, got {len(imported)}"
         )
     stateless = tuple(dict.fromkeys(failover))
-    peering = Peering(name, urls, credential, imported, topics, ca, failover=stateless)
-    await features_of(node).peering.add(peering, timeout, allow_http=allow_http)
+    peering = Peering(name, urls, credential, imported, topics, ca or "", failover=stateless)
+    await features_of(node).peering.add(
+        peering, timeout, allow_http=allow_http, keeps_ca=ca is None
+    )
     return PeeringChanged(name)
 
 
