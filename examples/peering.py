@@ -1,6 +1,6 @@
 """Peering: two simulated clusters share a service and a topic, and one of them is cut off.
 
-pip install .
+pip install '.[http]'
 python examples/peering.py
 """
 

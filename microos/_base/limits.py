@@ -499,13 +499,13 @@ IMPORTED_SERVICES_MAX = 128
 """The services of all peerings together. They count toward a member's `SERVICES_PER_NODE`."""
 
 PEERING_CALLS_MAX = 256
-"""The calls that one member has in flight to another cluster. Each takes a connection."""
+"""The calls that one member has in flight to another cluster."""
 
 PEERING_REQUESTS_MAX = 1024
 """The requests that one node serves at a time for another cluster."""
 
 PEERING_BYTES_MAX = 128 * MIB
-"""Their combined size, including those that are still arriving."""
+"""Their combined size, including those that are still arriving; also that of unsent responses."""
 
 
 # Authentication and authorization.

@@ -1,6 +1,6 @@
 """Serves another cluster's requests, within the scopes of its account.
 
-This needs no web framework, so that the simulator can run it. `http/_peering.py` adapts it to ASGI.
+The requests arrive through `server.py`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from microos._kernel.membership.health import HEALTH, Health
 from microos._peering.checks import check_exportable
 from microos._peering.messages import (
     EVENTS_WAIT,
+    SOCKET,
     CallRequest,
     CallResult,
     Catalog,
@@ -121,6 +122,8 @@ class Exports:
     async def _serve(self, peer: Identity, action: str, body: bytes) -> bytes:
         if action == "call":
             return await self._serve_call(peer, _decode_call(body))
+        if action == SOCKET:
+            return b""  # This only asks whether the credential is valid.
         if action == "catalog":
             return encode(self._describe(peer, _decode_catalog(body)))
         if action == "events":

@@ -1,4 +1,4 @@
-"""What two clusters send each other: the MessagePack bodies of `POST /api/v1/peering/ACTION`.
+"""What two clusters send each other, in MessagePack.
 
 | action | request | response with status 200 |
 |---|---|---|
@@ -8,6 +8,9 @@
 
 Any other status comes with a `FailureFrame`, and means that the request was refused. A response
 without `MEDIA_TYPE` comes from somebody else, such as a proxy.
+
+Calls, and the polls of a peering that has services, travel on a WebSocket at `PATH/SOCKET`, as
+lists of `SocketFrame`. Any other request is the body of `POST PATH/ACTION`.
 
 The clusters are upgraded independently, so new fields must be appended with defaults.
 """
@@ -25,10 +28,15 @@ from microos.event._record import EventRecord
 from microos.rpc.messages import SPAN_BYTES, Count, Endpoint, Metadata
 
 PATH = "/api/v1/peering"
+SOCKET = "calls"
 MEDIA_TYPE = "application/x-microos-peering"
 
 BODY_MAX = limits.RPC_BODY_MAX + limits.RPC_FRAME_MAX
 """The maximum size of a request or a response."""
+
+PART_MAX = 32 * limits.KIB
+MESSAGE_MAX = 4 * PART_MAX
+"""The maximum sizes of a body's part, and of a message on the WebSocket."""
 
 EVENTS_WAIT = 1.0
 """Seconds for which a request for events waits for one. A server can't stop in the meantime."""
@@ -36,6 +44,39 @@ EVENTS_WAIT = 1.0
 _Name = Annotated[str, Meta(max_length=limits.TOPIC_LENGTH)]
 _Services = Annotated[tuple[_Name, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
 _Patterns = Annotated[tuple[_Name, ...], Meta(max_length=limits.TOPIC_PATTERNS)]
+
+
+class BodyPart(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """A request or a response, or a piece of one."""
+
+    id: Count
+    """The importer numbers its requests, and a response repeats the number."""
+    subject: Annotated[str, Meta(max_length=16)] | int
+    """A request's action, or a response's status."""
+    size: Annotated[int, Meta(ge=0, le=BODY_MAX)]
+    """The size of the whole body."""
+    offset: Count
+    data: Annotated[bytes, Meta(max_length=PART_MAX)]
+
+
+class CancelRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    id: Count
+
+
+class SocketPing(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Asks for `BytesReceived`. The protocol's own ping would only reach the web server."""
+
+
+class BytesReceived(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    total: Count
+    """The size of all messages that have arrived on this socket."""
+
+
+class GoAway(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Asks the importer to finish its calls on this socket, and to send new ones on another."""
+
+
+SocketFrame = BodyPart | CancelRequest | SocketPing | BytesReceived | GoAway
 
 
 class CatalogRequest(msgspec.Struct, frozen=True, array_like=True):

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from microos._peering.copier import EventCopier
     from microos._peering.exports import Exports
     from microos._peering.importer import ServiceImporter
+    from microos._peering.server import PeeringServer
 
 STATUS = "microos.peering.status"
 
@@ -103,6 +104,13 @@ class Peerings:
 
         return Exports(self._kernel, self._auth, self._catalog, self._routing, self._events)
 
+    @cached_property
+    def server(self) -> PeeringServer:
+        """Receives the requests for `exports`."""
+        from microos._peering.server import PeeringServer
+
+        return PeeringServer(self._kernel, self.exports)
+
     # Administration.
 
     async def add(self, peering: Peering, timeout: float, *, allow_http: bool) -> None:
@@ -125,9 +133,9 @@ class Peerings:
         await self._kernel.log.execute(PeeringStateMachine, command, timeout=deadline - clock.now())
 
     async def _try(self, peering: Peering) -> None:
-        from microos._peering.remote import RemoteCluster
+        from microos._peering.client import CallClient
 
-        remote = RemoteCluster(self._kernel.runtime, peering)
+        remote = CallClient(self._kernel, peering)
         try:
             catalog, _ = await remote.catalog()
         except MicroosError as error:
@@ -221,12 +229,13 @@ class Peerings:
                 self._duties[name].copier.is_active = bool(wanted.topics) and me == forwarders[0]
 
     def _begin(self, peering: Peering, rank: int) -> _Duty:
+        from microos._peering.client import CallClient
         from microos._peering.copier import EventCopier
         from microos._peering.importer import ServiceImporter
         from microos._peering.remote import RemoteCluster
 
         kernel = self._kernel
-        remote = RemoteCluster(kernel.runtime, peering, first_url=rank)
+        remote = CallClient(kernel, peering, first_url=rank)
         importer = ServiceImporter(kernel, self._catalog, peering, remote)
         # The copier picks its own URL, because a node without a quorum still serves calls.
         event_source = RemoteCluster(kernel.runtime, peering, first_url=rank)

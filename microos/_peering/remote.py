@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from http import HTTPStatus
-from itertools import cycle
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
@@ -22,7 +21,6 @@ from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, Catalog, Catal
 from microos._peering.state_machine import Peering
 from microos.errors import (
     LimitError,
-    MicroosError,
     OverloadedError,
     RemoteProtocolError,
     UnavailableError,
@@ -55,44 +53,35 @@ class RemoteCluster:
         self._clock = runtime.clock
         self._peering = peering
         self._http = HttpClient(runtime, ca=peering.ca)
-        self.close = self._http.close
         self._url = first_url % len(peering.urls)
         """The index of the URL in use. It only changes when that URL fails or has no leader."""
-        self._candidates = cycle(enumerate(peering.urls))
         self._headers = {
             "authorization": "Basic " + b64encode(peering.credential.encode()).decode(),
             "content-type": MEDIA_TYPE,
         }
 
+    def close(self) -> None:
+        """Close the idle connections."""
+        self._http.close()
+
     async def catalog(self) -> tuple[Catalog, float]:
         """Return the exports that we import, and the seconds that the round trip took."""
         try:
-            return await self._catalog_from(await self.connect())
+            connection = await self.connect()
+            sent_at = self._clock.now()
+            request = self._catalog_request()
+            body = await self.post(connection, "catalog", request, CATALOG_TIMEOUT, CATALOG_MAX)
+            return self._catalog_in(body), self._clock.now() - sent_at
         except (UnavailableError, UncertainError):
             self.try_next_url()
             raise
 
-    async def _catalog_from(self, connection: HttpConnection) -> tuple[Catalog, float]:
-        request = encode(CatalogRequest(self._peering.services, self._peering.topics))
-        sent_at = self._clock.now()
-        body = await self.post(connection, "catalog", request, CATALOG_TIMEOUT, CATALOG_MAX)
+    def _catalog_request(self) -> bytes:
+        return encode(CatalogRequest(self._peering.services, self._peering.topics))
+
+    def _catalog_in(self, body: bytes) -> Catalog:
         with self.decoding():
-            return _decode_catalog(body), self._clock.now() - sent_at
-
-    async def look_for_leader(self) -> None:
-        """Ask one more URL, and switch to it only if its node knows a leader.
-
-        A cluster without a quorum still serves calls. Switching blindly would send them to the
-        very nodes that it has lost.
-        """
-        index, url = next(self._candidates)
-        if index == self._url:
-            self.close()  # A load balancer may give a new connection to another node.
-        with suppress(HttpConnectError, MicroosError):
-            connection = await self._http.connect(url, CONNECT_TIMEOUT)
-            catalog, _ = await self._catalog_from(connection)
-            if catalog.has_leader:
-                self._url = index
+            return _decode_catalog(body)
 
     def try_next_url(self) -> None:
         self._url = (self._url + 1) % len(self._peering.urls)
@@ -165,6 +154,11 @@ class RemoteCluster:
             with self.decoding():
                 failure = _decode_failure(response.body[: limits.RPC_FRAME_MAX])
             message = f"cluster {name!r} refused the request: {failure.message[:MESSAGE_LENGTH]!r}"
+            if status == HTTPStatus.BAD_REQUEST and failure.reason == "unknown_endpoint":
+                message = (  # It doesn't know the action `SOCKET`.
+                    f"cluster {name!r}: {host} runs microos 0.6, which can't take calls over a "
+                    "WebSocket; upgrade that cluster"
+                )
             if failure.error == OverloadedError.__name__:  # This mustn't open a circuit.
                 raise OverloadedError(message, reason="shed")
             raise UnavailableError(message, reason="connection_lost")

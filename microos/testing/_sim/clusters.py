@@ -1,6 +1,6 @@
 """Several independent clusters in one simulation, which share nothing but time and the network.
 
-    eu-n0 ── HTTP/1.1, on the simulated network ──▶ us-n1:8080 ──▶ `peering.exports.respond`
+    eu-n0 ── HTTP and WebSocket, on the simulated network ──▶ us-n1:8080 ──▶ `peering.server`
 
 The listener stands in for the node's HTTP API, and serves only the peering routes.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from http import HTTPStatus
 from itertools import product
 from typing import Any
 
@@ -19,7 +20,7 @@ import trio
 from microos._base.types import Address
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._peering.messages import MEDIA_TYPE
+from microos._peering.messages import MEDIA_TYPE, SOCKET
 from microos.testing._accounts import ADMINISTRATOR
 from microos.testing._sim.cluster import Cluster, ClusterMachine
 from microos.testing._sim.memory_network import WINDOW, MemoryStream
@@ -203,10 +204,30 @@ async def _serve_connection(node: Node, stream: MemoryStream) -> None:
                         body = b""
                     elif isinstance(event, h11.Data):
                         body += event.data
+                    elif request.method == b"GET":
+                        await _serve_socket(node, stream, http, request)
+                        raise trio.BrokenResourceError  # That was this connection's last request.
                     else:  # The request is complete.
                         nursery.start_soon(_respond, node, stream, http, request, body)
         nursery.cancel_scope.cancel()
     stream.close()
+
+
+async def _serve_socket(
+    node: Node, stream: MemoryStream, http: h11.Connection, request: h11.Request
+) -> None:
+    from microos._peering.websocket import WebSocket  # Only peerings with services need its extra.
+
+    server = features_of(node).peering.server
+    headers = {name.decode(): value.decode() for name, value in request.headers}
+    authorization = headers.get("authorization", "")
+    status, body = await server.respond(SOCKET, authorization, b"")
+    if status == HTTPStatus.OK:
+        stream.widen()  # All calls share it, and 64 KiB per round trip would starve them.
+        websocket = await WebSocket.accept(stream, request.target.decode(), headers)
+        await server.serve(authorization, websocket.receive, websocket.send, trio.Event())
+    else:
+        await _send_response(stream, http, status, body)
 
 
 async def _respond(
@@ -214,8 +235,13 @@ async def _respond(
 ) -> None:
     action = request.target.decode().rpartition("/")[2]
     authorization = dict(request.headers).get(b"authorization", b"").decode()
-    status, body = await features_of(node).peering.exports.respond(action, authorization, body)
+    status, body = await features_of(node).peering.server.respond(action, authorization, body)
+    await _send_response(stream, http, status, body)
 
+
+async def _send_response(
+    stream: MemoryStream, http: h11.Connection, status: int, body: bytes
+) -> None:
     headers = [("content-type", MEDIA_TYPE), ("content-length", str(len(body)))]
     data = http.send(h11.Response(status_code=status, headers=headers))
     data += http.send(h11.Data(body)) + http.send(h11.EndOfMessage())

@@ -553,6 +553,10 @@ class MemoryStream:
     def channel_binding(self) -> str:
         return bind_channel(*((end.host, end.port) for end in (self._address, self.peer)))
 
+    def widen(self) -> None:
+        """Let 4 MiB be in flight each way, as Linux does on a connection over a long distance."""
+        self._in.window = self._out.window = BOTTLENECK_WINDOW
+
     def is_stalled(self) -> bool:
         return not (self._out.is_passable() and self._in.is_passable())
 
@@ -616,6 +620,7 @@ class _Direction:
     def __init__(self, source: MemoryStream, sink: MemoryStream) -> None:
         self.outstanding = 0
         """The number of bytes written but not yet read."""
+        self.window = WINDOW
         self.readers = trio.lowlevel.ParkingLot()
         self.writers = trio.lowlevel.ParkingLot()
         self._source = source
@@ -642,7 +647,7 @@ class _Direction:
     def room(self) -> int:
         """Return how many more bytes may be written."""
         is_slow = self._to in self._source.host.hub.bottlenecks
-        return max(0, (BOTTLENECK_WINDOW if is_slow else WINDOW) - self.outstanding)
+        return max(0, (BOTTLENECK_WINDOW if is_slow else self.window) - self.outstanding)
 
     def push(self, data: bytes | None) -> None:
         """Send data; None marks the end of the stream."""

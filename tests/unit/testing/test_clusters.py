@@ -73,7 +73,7 @@ def test_each_node_serves_its_exports_while_it_runs_and_can_be_reached(
                 hanging.pop()
         return 201, f"<{action}, {authorization}, {body.decode()}>".encode()
 
-    features = SimpleNamespace(peering=SimpleNamespace(exports=SimpleNamespace(respond=respond)))
+    features = SimpleNamespace(peering=SimpleNamespace(server=SimpleNamespace(respond=respond)))
     monkeypatch.setattr(clusters, "features_of", lambda node: features)
 
     @testing.clusters({"eu": (1,), "us": (1,)}, seed=seed)
