@@ -196,7 +196,11 @@ class Routing:
 
     @cached_property
     def _peering_dispatcher(self) -> CallDispatcher:
-        return CallDispatcher(self._shared, self._kernel.calls, (), run_inline)
+        # A link ends in the callee's node thread, which would pass each call on to the handler's
+        # event loop. That costs more than the call itself, and a data path goes straight there.
+        kernel = self._kernel
+        path = kernel.paths.open_path(kernel.calls.scheduler, kernel.paths.on_error)
+        return CallDispatcher(self._shared, path.calls, (), run_inline)
 
     def begin_call(
         self, endpoint: RoutedEndpoint, parent: RemoteParent | None = None
