@@ -205,6 +205,7 @@ class _ServedSocket:
                     self._receive_part(frame, workers)
                 elif isinstance(frame, CancelRequest):
                     self._cancel(frame.id)
+            await trio.lowlevel.checkpoint()  # `receive` needn't yield if a message is waiting.
 
     def _receive_part(self, part: BodyPart, workers: TaskPool) -> None:
         id = part.id

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64encode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from itertools import product
 from typing import Any
 
@@ -18,16 +19,21 @@ from microos._base.security.access import TokenRecipient
 from microos._node.internals import features_of
 from microos._peering.messages import (
     MEDIA_TYPE,
+    PART_MAX,
+    BodyPart,
     CallRequest,
     CallResult,
     Catalog,
     EventBatch,
     EventsRequest,
     ExportedService,
+    SocketFrame,
 )
+from microos._peering.websocket import WebSocket
 from microos.discovery._record import EndpointOptions
 from microos.event._log.state_machine import CopyOffset
 from microos.event._record import FAILED_GROUP, EventRecord
+from microos.rpc.failure import error_to_frame
 from microos.rpc.messages import ErrorSubclass, FailureFrame
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer
 from tests.support.tuning import set_limits
@@ -155,22 +161,53 @@ def bloated_error() -> bytes:
     return encode(FailureFrame(1, None, "RejectedError", "", "", subclass=subclass))
 
 
+def parts(body: bytes, status: int | str = 200, *, id: int = 0) -> list[BodyPart]:
+    """Return a response on the socket. `HostileProvider` adds the call's own ID to `id`."""
+    offsets = range(0, len(body) or 1, PART_MAX)
+    return [BodyPart(id, status, len(body), at, body[at : at + PART_MAX]) for at in offsets]
+
+
 class HostileProvider:
     """Exports `rate` and `order.*`, and responds to calls and reads as the test says."""
 
     def __init__(self) -> None:
-        self.call = b""
+        self.call: Sequence[BodyPart | bytes | None] = ()
+        """The frames to send, raw bytes for the connection, or None to close it."""
+        self.calls = 0
         self.events = b""
+        self.upgrade = b""
+        """If set, this is the response to a WebSocket's handshake."""
+        self.probe = response(b"")
 
     async def respond(self, request: ReceivedRequest) -> bytes:
-        action = request.path.rpartition("/")[2]
-        if action == "catalog":
-            service = ExportedService("passing", {"quote": EndpointOptions()})
-            return response(encode(Catalog("x", {"rate": service, "bank": service}, ("order.*",))))
-        data = self.call if action == "call" else self.events
-        if not data:
+        if request.method == "GET":
+            if not self.upgrade:
+                await self._serve_socket(request)
+            return self.upgrade
+        if request.path.endswith("/calls"):
+            return self.probe
+        if not self.events:
             await trio.sleep(10)
-        return data
+        return self.events
+
+    async def _serve_socket(self, request: ReceivedRequest) -> None:
+        assert request.stream is not None
+        websocket = await WebSocket.accept(request.stream, request.path, request.headers)
+        service = ExportedService("passing", {"quote": EndpointOptions()})
+        catalog = encode(Catalog("x", {"rate": service, "bank": service}, ("order.*",)))
+        while True:
+            for frame in msgspec.msgpack.decode(await websocket.receive(), type=list[SocketFrame]):
+                if not isinstance(frame, BodyPart):
+                    continue
+                self.calls += frame.subject == "call"
+                for each in self.call if frame.subject == "call" else parts(catalog):
+                    if each is None:
+                        return
+                    if isinstance(each, bytes):
+                        await request.stream.send_all(each)
+                    else:
+                        part = msgspec.structs.replace(each, id=frame.id + each.id)
+                        await websocket.send(encode([part]))
 
     async def connect(self, nodes: testing.Cluster) -> SimulatedHttpServer:
         server = await SimulatedHttpServer(nodes, "10.9.0.1", self.respond).start()
@@ -180,52 +217,90 @@ class HostileProvider:
         return server
 
 
-@pytest.mark.parametrize(
-    ("data", "error"),
-    [
-        (response(b"", 502, "text/html"), microos.UncertainError),
-        (response(b"", 503, "text/html"), microos.UncertainError),
-        (response(b"hello", 200, "text/html"), microos.UncertainError),
-        (response(b"\xc1"), microos.UncertainError),
-        (response(b"abc")[:-1], microos.UncertainError),
-        (b"", microos.UncertainError),
-        (response(bloated_error()), microos.UncertainError),
-        (response(bloated_error(), 400), microos.UncertainError),
-        (response(encode(OVERLOADED), 503), microos.OverloadedError),
-        (response(b"", 404, "text/html"), microos.UnavailableError),
-        (response(b"", 413, "text/html"), microos.LimitError),
-        pytest.param(response(bytes(17 << 20)), microos.UncertainError, marks=pytest.mark.slow),
-    ],
-    ids=[
-        "502",
-        "503",
-        "page",
-        "garbage",
-        "cut",
-        "hang",
-        "fields",
-        "400",
-        "full",
-        "404",
-        "413",
-        "huge",
-    ],
-)
-def test_a_bad_response_fails_the_call_and_nothing_is_sent_twice(
-    data: bytes, error: type[Exception], seed: int
-) -> None:
+RESULT = encode(CallResult(encode(1), {}))
+
+BAD_RESPONSES: dict[str, tuple[Any, type[Exception]]] = {
+    "page": ([response(b"hello", 200, "text/html")], microos.UncertainError),
+    "closed": ([None], microos.UncertainError),
+    "1012": ([b"\x88\x02\x03\xf4"], microos.UncertainError),
+    "text": ([b"\x81\x01x"], microos.UncertainError),
+    "no frames": ([b"\x82\x01\xc1"], microos.UncertainError),
+    "pings": ([b"\x89\x00" * 1000, *parts(RESULT)], microos.UncertainError),
+    "garbage": (parts(b"\xc1"), microos.UncertainError),
+    "no status": (parts(RESULT, "call"), microos.UncertainError),
+    "other ID": (parts(RESULT, id=1000), microos.UncertainError),
+    "cut": ([BodyPart(0, 200, 3, 0, b"ab"), None], microos.UncertainError),
+    "overlong": ([BodyPart(0, 200, 1, 0, RESULT)], microos.UncertainError),
+    "hang": ([], microos.UncertainError),
+    "fields": (parts(bloated_error()), microos.UncertainError),
+    "400": (parts(bloated_error(), 400), microos.UncertainError),
+    "full": (parts(encode(OVERLOADED), 503), microos.OverloadedError),
+    "huge": ([BodyPart(0, 200, 17 << 20, 0, b"")], microos.UncertainError),
+    "huge frame": ([b"\x82\x7f" + (17 << 20).to_bytes(8)], microos.UncertainError),
+}
+
+
+@pytest.mark.parametrize("case", BAD_RESPONSES)
+def test_a_bad_response_fails_the_call_and_nothing_is_sent_twice(case: str, seed: int) -> None:
     provider = HostileProvider()
-    provider.call = data
+    provider.call, error = BAD_RESPONSES[case]
+
+    @testing.cluster(1, seed=seed, backend="trio")
+    async def scenario(nodes: testing.Cluster) -> None:
+        await provider.connect(nodes)
+        with pytest.raises(error):
+            await nodes[0].call(quote)
+
+        assert provider.calls == 1
+        assert nodes[0].discovery.services() == ("rate",)
+        provider.call = parts(RESULT)
+        await nodes.sleep(10)
+        await nodes[0].call(quote)
+
+    scenario()
+
+
+NO_SUCH_ACTION = error_to_frame(1, microos.RejectedError("no", reason="unknown_endpoint"), None)
+
+BAD_UPGRADES = {
+    "502": (response(b"", 502, "text/html"), None, "status 502; check its proxy and nodes"),
+    "503": (response(b"", 503, "text/html"), None, "status 503; check its proxy and nodes"),
+    "404": (response(b"", 404, "text/html"), None, "status 404.*check the URL and its path"),
+    "413": (response(b"", 413, "text/html"), None, "status 413"),
+    "page": (response(b"hello", 200, "text/html"), None, "status 200.*check the URL"),
+    "denied": (response(b"", 403, "text/html"), response(b""), "WebSocket got status 403.*proxy"),
+    "garbage": (b"hello\r\n\r\n", response(b""), "WebSocket got no valid response"),
+    "false 101": (b"HTTP/1.1 101 X\r\n\r\n", response(b""), "WebSocket got no valid response"),
+    "0.6": (response(b"", 405, "text/html"), response(encode(NO_SUCH_ACTION), 400), "microos 0.6"),
+}
+
+
+@pytest.mark.parametrize("case", BAD_UPGRADES)
+def test_a_failed_upgrade_is_explained_and_no_call_is_sent(case: str, seed: int) -> None:
+    provider = HostileProvider()
+    upgrade, probe, message = BAD_UPGRADES[case]
 
     @testing.cluster(1, seed=seed, backend="trio")
     async def scenario(nodes: testing.Cluster) -> None:
         server = await provider.connect(nodes)
-        with pytest.raises(error):
-            await nodes[0].call(quote)
+        await nodes.sleep(1.5)
+        provider.upgrade = upgrade
+        provider.probe = probe or upgrade
+        server.crash()
+        await server.start()
+        await nodes.sleep(0.1)
 
-        calls = [each for each in server.requests if each.path.endswith("/call")]
-        assert len(calls) == 1 or error is microos.UnavailableError
-        assert nodes[0].discovery.services() == ("rate",)
+        with pytest.raises(microos.UnavailableError, match=message):
+            await nodes[0].call(quote)
+        await nodes.sleep(5)
+        (status,) = await nodes.ask(0, "peering.list")
+        assert status["state"] == "down"
+        assert re.search(message, status["problem"])
+        assert {each.health for each in nodes[0].discovery.instances("rate")} == {"critical"}
+        again: Any = {"urls": [server.url], "services": ["rate"], "allow_http": True}
+        with pytest.raises(microos.RejectedError, match=message):
+            await nodes.ask(0, "peering.add", name="us", **again)
+        assert provider.calls == 0
 
     scenario()
 

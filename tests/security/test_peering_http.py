@@ -1,55 +1,123 @@
-"""A credential can't make the HTTP API hold an unlimited amount of requests in memory."""
+"""A WebSocket doesn't escape the limits of a node's HTTP server.
+
+`test_peering_socket.py` checks the limits on what is sent over one.
+"""
 
 from __future__ import annotations
 
-import asyncio
+import logging
+import resource
+import socket
 from base64 import b64encode
-from collections.abc import AsyncIterator
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from typing import NamedTuple
 
-import httpx
 import pytest
 
 import microos.blocking
-from microos._base import limits
-from microos._base.codec import encode
-from microos._peering.messages import PATH, CatalogRequest
-from microos.http import create_app
-from microos.testing import free_port
+import microos.testing
+from microos._base.types import Address
+from microos._peering.messages import MESSAGE_MAX, PATH, SOCKET
+from microos.http import _server as server
+from tests.support.processes import eventually
 
-SIZE = 16 * limits.MIB
-
-
-@pytest.mark.slow
-def test_unfinished_requests_are_limited_in_total() -> None:
-    address = f"127.0.0.1:{free_port()}"
-    secret = microos.auth.generate_secret()
-    settings = microos.Settings.lan(bind=address, seeds=[address], secret=secret)
-    with microos.blocking.open(settings=settings) as node:
-        key = node.auth.accounts.create("eu", scopes=["microos:export:service:rate"], timeout=30)
-        headers = {"authorization": "Basic " + b64encode(f"eu:{key}".encode()).decode()}
-        transport = httpx.ASGITransport(create_app(node))
-        asyncio.run(flood(httpx.AsyncClient(transport=transport, headers=headers)))
+PING = b"\x89\xfd" + bytes(4 + 125)
+PONG = b"\x8a\x7d"
 
 
-async def flood(client: httpx.AsyncClient) -> None:
-    count = limits.PEERING_BYTES_MAX // SIZE
-    all_sent = asyncio.Barrier(count + 1)
-    may_end = asyncio.Event()
+class Provider(NamedTuple):
+    running: server.HttpServer
+    credential: str
 
-    async def post(action: str, body: bytes | AsyncIterator[bytes]) -> int:
-        return (await client.post(f"http://localhost{PATH}/{action}", content=body)).status_code
+    def upgrade(self, credential: str, source: str = "127.0.0.1", path: str = "") -> socket.socket:
+        connection = self.connect(source)
+        connection.sendall(
+            f"GET {path or f'{PATH}/{SOCKET}'} HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\n"
+            f"upgrade: websocket\r\nauthorization: Basic {b64encode(credential.encode()).decode()}"
+            f"\r\nsec-websocket-version: 13\r\nsec-websocket-key: {'A' * 22}==\r\n\r\n".encode()
+        )
+        return connection
 
-    async def unfinished() -> AsyncIterator[bytes]:
-        yield bytes(SIZE)
-        await all_sent.wait()
-        await may_end.wait()
+    def open_socket(self, source: str = "127.0.0.1") -> socket.socket:
+        connection = self.upgrade(self.credential, source)
+        assert connection.recv(4096).startswith(b"HTTP/1.1 101")
+        return connection
 
-    async with asyncio.TaskGroup() as tasks:
-        for _ in range(count):
-            tasks.create_task(post("call", unfinished()))
-        await all_sent.wait()
+    def connect(self, source: str) -> socket.socket:
+        address = self.running.address
+        return socket.create_connection((address.host, address.port), 20.0, (source, 0))
 
-        assert await post("call", bytes(SIZE)) == 503
-        assert await post("catalog", encode(CatalogRequest((), ()))) == 200
-        may_end.set()
-    assert await post("call", bytes(SIZE)) == 400  # It is malformed, but there is room again.
+    def wait_until_empty(self) -> None:
+        eventually(lambda: not self.running._server._table._count, "no connection is left")
+
+
+@pytest.fixture(scope="module")
+def provider() -> Iterator[Provider]:
+    with microos.testing.nodes(1) as (node,):
+        secret = node.auth.accounts.create("eu", scopes=["microos:export:service:rate"])
+        running = server.HttpServer(Address("127.0.0.1", 0))
+        running.start(node)
+        eventually(lambda: running._server.started, "the server starts")
+        yield Provider(running, f"eu:{secret}")
+        running.stop()
+
+
+def read_to_end(connection: socket.socket) -> bytes:
+    received = b""
+    with suppress(ConnectionError):
+        while data := connection.recv(1 << 20):
+            received += data
+    return received
+
+
+@pytest.mark.parametrize("path", ["", "/", "/api/v1/members", f"{PATH}/events", "/health/live"])
+def test_a_stranger_gets_no_socket_and_cannot_fill_the_log(
+    provider: Provider, path: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "uvicorn.error")
+    with provider.upgrade("eu:wrong", path=path) as stranger:
+        assert read_to_end(stranger).startswith(b"HTTP/1.1 40")
+    provider.wait_until_empty()
+    assert not [each for each in caplog.records if each.name.startswith("uvicorn")]
+
+
+@pytest.mark.linux("loopback addresses other than 127.0.0.1")
+def test_sockets_count_toward_the_limit(
+    provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (16, 16))
+    with ExitStack() as stack:
+        hoard = [stack.enter_context(provider.open_socket("127.0.0.9")) for _ in range(4)]
+
+        # A stranger behind the same proxy displaces none of them, but another client does.
+        assert read_to_end(stack.enter_context(provider.connect("127.0.0.9"))) == b""
+        for each in hoard:
+            each.sendall(PING)
+            assert each.recv(4096).startswith(PONG)
+        stack.enter_context(provider.open_socket("127.0.0.2"))
+        read_to_end(hoard[0])
+    provider.wait_until_empty()
+
+
+def test_a_socket_is_not_a_stalled_request(
+    provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "REQUEST_TIMEOUT", 1.0)
+    with provider.open_socket() as importer, provider.connect("127.0.0.1") as stalled:
+        read_to_end(stalled)
+        importer.sendall(PING)
+        assert importer.recv(4096).startswith(PONG)
+
+
+def test_a_large_message_is_refused_before_it_is_read(provider: Provider) -> None:
+    with provider.open_socket() as importer:
+        importer.sendall(b"\x82\xff" + (MESSAGE_MAX + 1).to_bytes(8))
+        assert read_to_end(importer)[2:4] == (1009).to_bytes(2)
+
+
+def test_a_client_that_pings_without_reading_is_disconnected(provider: Provider) -> None:
+    with provider.open_socket() as importer, pytest.raises(ConnectionError):
+        for _ in range(1000):  # This is far more than the kernel's buffers hold.
+            importer.sendall(PING * 1000)
+    provider.wait_until_empty()

@@ -22,6 +22,8 @@ class ReceivedRequest(NamedTuple):
     path: str
     headers: dict[str, str]
     body: bytes
+    stream: ByteStream | None = None
+    """The connection, for a responder that upgrades it."""
 
 
 Responder = Callable[[ReceivedRequest], Awaitable[int | bytes]]
@@ -88,7 +90,8 @@ async def _receive(stream: ByteStream) -> ReceivedRequest | None:
             case h11.Data(data=data):
                 body += data
             case h11.EndOfMessage():
-                return ReceivedRequest(head.method.decode(), head.target.decode(), headers, body)
+                method = head.method.decode()
+                return ReceivedRequest(method, head.target.decode(), headers, body, stream)
             case h11.ConnectionClosed():
                 return None
             case _:
