@@ -24,7 +24,7 @@ REQUIREMENTS = {
     "http": [
         "anyio>=4.17",
         "starlette>=1.11.2",
-        "uvicorn>=0.35",
+        "uvicorn>=0.56",
         "websockets>=15",
         "cloudevents>=2.2",
     ],

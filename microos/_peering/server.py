@@ -212,8 +212,8 @@ class _ServedSocket:
         if part.offset == 0:
             if id in self._sizes or self._multiplexer.is_unsent(id):
                 raise RemoteProtocolError("a request's ID is still in use")
-            if refusal := self._refusal(part):
-                self._multiplexer.put(id, *refusal)
+            if response := self._rejection_of(part):
+                self._multiplexer.put(id, *response)
                 return
             self._sizes[id] = part.size
             self._request_bytes += part.size
@@ -225,7 +225,7 @@ class _ServedSocket:
             self._running[id] = trio.CancelScope()
             workers.start(self._serve, id, str(part.subject), body)
 
-    def _refusal(self, first: BodyPart) -> tuple[int, bytes] | None:
+    def _rejection_of(self, first: BodyPart) -> tuple[int, bytes] | None:
         """Return the response to a request that we won't even receive, or None."""
         if self._clock.now() >= self._refuses_at:
             return _STOPPING

@@ -28,10 +28,10 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 SECRET = microos.auth.generate_secret()
 
 PROVIDER = """
-import asyncio, contextlib, pathlib
-import microos, microos.aio, microos.http
-from starlette.applications import Starlette
-from starlette.routing import Mount
+import asyncio, pathlib
+import microos, microos.http
+from fastapi import FastAPI
+from microos.integrations.fastapi import install
 
 service = microos.Service("rate")
 
@@ -42,12 +42,9 @@ async def echo(text: str, seconds: float = 0.0) -> str:
     await asyncio.sleep(seconds)
     return text
 
-@contextlib.asynccontextmanager
-async def lifespan(app):
-    async with microos.aio.open(service):
-        yield
-
-app = Starlette(routes=[Mount("/microos", microos.http.create_app())], lifespan=lifespan)
+app = FastAPI()
+install(app, service)
+app.mount("/microos", microos.http.create_app())
 """
 
 HAPROXY = """
