@@ -3,7 +3,7 @@
 The polls share the calls' socket for three reasons. They open it before the first call, they keep a
 proxy from closing it as idle, and they only succeed if calls would get through, to the same node.
 
-A socket that is no longer wanted is *retired*: new calls go to its successor, and it closes once
+A socket that is no longer wanted is retired: new calls go to its successor, and it closes once
 its own calls have finished. So neither a change of URL nor a graceful stop at either end fails one.
 """
 
@@ -46,8 +46,9 @@ PING_INTERVAL = 1.0
 
 CLOSE_TIMEOUT = 1.0
 
-HANDSHAKES_MAX = 3
-"""How often we try a load balancer's URL, which may lead to a node that is stopping."""
+REOPEN_TIMEOUT = 1.0
+REOPEN_BACKOFF = 0.1
+"""Seconds for which we try to replace a socket before calls fail, and between the attempts."""
 
 
 @dataclass(slots=True)
@@ -292,22 +293,23 @@ class CallClient(RemoteCluster):
         return self._socket
 
     async def _open(self, handshake: _Handshake) -> None:
-        # A node that has sent us away is stopping, and until it has gone, it and any other such
-        # node decline our handshakes. The calls that are waiting mustn't fail because of that.
-        attempts = 1
-        if self._socket is not None and self._socket.was_dismissed:
+        # If a socket has just ended, a proxy may be restarting, or a load balancer may lead us to a
+        # node that is stopping. Both are over in a moment, so the waiting calls shouldn't fail.
+        previous = self._socket
+        gives_up_at = self._clock.now() + (0.0 if previous is None else REOPEN_TIMEOUT)
+        if previous is not None and previous.was_dismissed:
             self.try_next_url()
-            attempts = max(HANDSHAKES_MAX, len(self._peering.urls))
-        for _ in range(attempts):
+        while True:
             try:
                 self._adopt(await self._upgrade(await self.connect()))
-                handshake.problem = ""
                 break
             except MicroosError as error:
-                handshake.problem = str(error)
                 self.try_next_url()
-        else:
-            self._socket = None
+                if self._clock.now() >= gives_up_at:
+                    handshake.problem = str(error)
+                    self._socket = None
+                    break
+            await self._clock.sleep_until(self._clock.now() + REOPEN_BACKOFF)
         self._handshake = None
         handshake.ended.set()
 

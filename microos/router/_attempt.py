@@ -245,6 +245,10 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             self._balancer.mark_draining(self._candidate, now)
         elif isinstance(error, OverloadedError):
             pass  # A rate limit or a quota applies whether or not the handlers work.
+        elif self.instance.cluster and _was_lost_in_flight(error):
+            # Calls to another cluster share a socket, so one reset loses enough of them to open
+            # the circuit. If the cluster is really gone, the next calls are unavailable, and count.
+            pass
         elif _is_unavailable(error):
             self._record_failure(now, str(error))
         elif has_responded:
@@ -407,6 +411,10 @@ def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
         return "fails"
     # Canary analysis counts lost calls as one failure, because a killed worker loses many at once.
     return "lost" if error.reason == "connection_lost" else "unavailable"
+
+
+def _was_lost_in_flight(error: MicroosError) -> bool:
+    return isinstance(error, UncertainError) and error.reason == "connection_lost"
 
 
 def _is_timeout(error: MicroosError) -> bool:

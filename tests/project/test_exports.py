@@ -72,6 +72,7 @@ NODE_MODULES = (
 OPTIONAL = (
     "microos._contracts.generator",
     "microos._contracts.models",
+    "microos._peering.websocket",
     "microos.event._kafka",
     "microos._base.values.pydantic_support",
     *(

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 import trio
@@ -136,35 +134,5 @@ def test_a_call_outlasts_a_short_outage_but_not_a_long_one(seed: int) -> None:
         us.pause(0, 100.0)  # Its kernel still acknowledges what we send.
         with trio.fail_after(40), pytest.raises(microos.UncertainError, match="silent"):
             await eu[0].call(book, timeout=90.0)
-
-    scenario()
-
-
-def test_an_importer_without_the_library_names_the_extra_and_copies_events(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    @testing.clusters({"eu": (1,), "us": (1, rate)}, seed=seed, backend="trio")
-    async def scenario(world: Clusters) -> None:
-        eu, us = world["eu"], world["us"]
-        shared: Any = {"services": ["rate"], "topics": ["order.*"]}
-        await world.peer("eu", "us", **shared)
-        eu.crash(0)
-        monkeypatch.setitem(sys.modules, "microos._peering.websocket", None)
-        eu.restart(0)
-        await eu.ready()
-        await us[0].events.topic("order.placed", int).publish(1)
-        await trio.sleep(10)
-
-        (status,) = await eu.ask(0, "peering.list")
-        assert status["state"] == "down"
-        assert "'eu-n0' requires the `http` extra" in status["problem"]
-        assert {each.health for each in eu[0].discovery.instances("rate")} == {"critical"}
-        assert len(await eu[0].events.search("order.placed")) == 1
-        with pytest.raises(microos.RejectedError, match="requires the `http` extra"):
-            await world.peer("eu", "us", **shared)
-
-        await world.peer("eu", "us", topics=["order.*"])
-        await trio.sleep(3)
-        assert (await eu.ask(0, "peering.list"))[0]["state"] == "connected"
 
     scenario()

@@ -1,8 +1,10 @@
-"""The calls' socket on links that are thin, or that drop a connection without a word."""
+"""The calls' socket on links that are thin or lose connections, and without its library."""
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
+from typing import Any
 
 import pytest
 import trio
@@ -106,5 +108,60 @@ def test_large_calls_that_are_cancelled_halfway_leave_room_for_others(seed: int)
                 nursery.start_soon(call, 2 * MIB - number, 0, patience)
                 nursery.start_soon(call, 0, 2 * MIB - number, patience)
         assert not eu.logged("peering.failing")
+
+    scenario()
+
+
+def test_a_reset_fails_only_the_calls_in_flight(seed: int) -> None:
+    @testing.clusters({"eu": (1,), "us": (1, rate)}, seed=seed, backend="trio")
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+        world.set_round_trip("eu", "us", 0.15)
+        await world.peer("eu", "us", services=["rate"])
+
+        async def lose_call() -> None:
+            with pytest.raises(microos.UncertainError):
+                await eu[0].call(transfer, b"", 0)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(32):
+                nursery.start_soon(lose_call)
+            await trio.sleep(0.1)
+            eu._hub.reject("eu-n0", "us-n0")
+        async with trio.open_nursery() as nursery:
+            for _ in range(32):
+                nursery.start_soon(eu[0].call, transfer, b"", 0)
+            await trio.sleep(0.5)  # A proxy takes this long to restart.
+            eu._hub.rejected.clear()
+
+    scenario()
+
+
+def test_an_importer_without_the_library_names_the_extra_and_copies_events(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @testing.clusters({"eu": (1,), "us": (1, rate)}, seed=seed, backend="trio")
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        shared: Any = {"services": ["rate"], "topics": ["order.*"]}
+        await world.peer("eu", "us", **shared)
+        eu.crash(0)
+        monkeypatch.setitem(sys.modules, "microos._peering.websocket", None)
+        eu.restart(0)
+        await eu.ready()
+        await us[0].events.topic("order.placed", int).publish(1)
+        await trio.sleep(10)
+
+        (status,) = await eu.ask(0, "peering.list")
+        assert status["state"] == "down"
+        assert "'eu-n0' requires the `http` extra" in status["problem"]
+        assert {each.health for each in eu[0].discovery.instances("rate")} == {"critical"}
+        assert len(await eu[0].events.search("order.placed")) == 1
+        with pytest.raises(microos.RejectedError, match="requires the `http` extra"):
+            await world.peer("eu", "us", **shared)
+
+        await world.peer("eu", "us", topics=["order.*"])
+        await trio.sleep(3)
+        assert (await eu.ask(0, "peering.list"))[0]["state"] == "connected"
 
     scenario()
