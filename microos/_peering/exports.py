@@ -98,7 +98,9 @@ class Exports:
             try:
                 return HTTPStatus.OK, await self._serve(peer, action, body)
             finally:
-                self._in_flight -= Counter([peer.name])  # This also removes an entry of zero.
+                self._in_flight[peer.name] -= 1
+                if not self._in_flight[peer.name]:
+                    del self._in_flight[peer.name]
         except MicroosError as error:
             return rejection(error)
 

@@ -149,7 +149,9 @@ class _ServedSocket:
         self._sizes: dict[int, int] = {}
         """The size of each request that is arriving or running."""
         self._request_bytes = 0
-        self._running: dict[int, trio.CancelScope] = {}
+        self._running: dict[int, trio.CancelScope | None] = {}
+        """The complete requests, each with its worker's scope once it has started."""
+        self._cancelled_early: set[int] = set()
         self._has_room = trio.lowlevel.ParkingLot()
         self._heard_at = self._clock.now()
         self._moved_at = self._clock.now()
@@ -222,7 +224,7 @@ class _ServedSocket:
         if id in self._running or part.size != self._sizes[id]:
             raise RemoteProtocolError("a request has grown")
         if (body := self._multiplexer.assemble(part)) is not None:
-            self._running[id] = trio.CancelScope()
+            self._running[id] = None
             workers.start(self._serve, id, str(part.subject), body)
 
     def _rejection_of(self, first: BodyPart) -> tuple[int, bytes] | None:
@@ -244,28 +246,30 @@ class _ServedSocket:
 
     def _cancel(self, id: int) -> None:
         self._multiplexer.forget(id)
-        if id in self._running:
-            self._running[id].cancel()
-        else:
+        if id not in self._running:
             self._request_bytes -= self._sizes.pop(id, 0)
+        elif (scope := self._running[id]) is not None:
+            scope.cancel()
+        else:  # The cancellation was in the same message as its request.
+            self._cancelled_early.add(id)
 
-    async def _serve(self, _: trio.CancelScope, id: int, action: str, body: bytes) -> None:
-        # The pool's own scope only exists once the job has started, and a cancellation may be
-        # in the same message as its request.
-        with self._running[id] as scope:
-            try:
-                await trio.lowlevel.checkpoint_if_cancelled()
-                response = await self._exports.respond(action, self._authorization, body)
-            except Exception as error:  # A bug mustn't fail the socket's other calls too.
-                self._report_bug(error)
-                failure = UncertainError("the other cluster's node had an internal error")
-                response = (HTTPStatus.OK, encode(error_to_frame(1, failure, None)))
-            finally:
-                del self._running[id]
-                self._request_bytes -= self._sizes.pop(id)
-                self._has_room.unpark()
-            if not scope.cancel_called:
-                self._multiplexer.put(id, int(response[0]), response[1])
+    async def _serve(self, scope: trio.CancelScope, id: int, action: str, body: bytes) -> None:
+        self._running[id] = scope
+        try:
+            if id in self._cancelled_early:
+                return
+            status, response = await self._exports.respond(action, self._authorization, body)
+        except Exception as error:  # A bug mustn't fail the socket's other calls too.
+            self._report_bug(error)
+            failure = UncertainError("the other cluster's node had an internal error")
+            status, response = HTTPStatus.OK, encode(error_to_frame(1, failure, None))
+        finally:
+            del self._running[id]
+            self._cancelled_early.discard(id)
+            self._request_bytes -= self._sizes.pop(id)
+            self._has_room.unpark()
+        if not scope.cancel_called:
+            self._multiplexer.put(id, int(status), response)
 
     def _report_bug(self, error: Exception) -> None:
         self._telemetry.internal_error("peering", error)
