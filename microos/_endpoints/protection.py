@@ -35,11 +35,14 @@ from microos._base.telemetry.log_record import log_event
 from microos._endpoints.types import HandlerParameter, is_async
 from microos._kernel.calls.incoming import Handler, IncomingCall
 from microos.errors import OverloadedError
-from microos.rpc.messages import HandlerResponse
+from microos.rpc.messages import FOR_PEERING, HandlerResponse
 
 BY_ACCOUNT = "@account"
 BY_SERVICE = "@service"
 """The rate limit keys that identify the caller. No parameter can have such a name."""
+
+OTHER_CLUSTERS = "@peering"
+"""The key under which a limit without a key counts the calls of other clusters."""
 
 EVICTION_LOG_INTERVAL = 60.0
 
@@ -180,7 +183,7 @@ class RateLimiter:
         """Wrap a handler so that calls above an unkeyed limit are rejected or delayed."""
 
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
-            await self.admit(None, call)
+            await self.admit(OTHER_CLUSTERS if call.flags & FOR_PEERING else None, call)
             return await handler(call)
 
         return limited
@@ -218,6 +221,10 @@ class RateLimiter:
 
         # Only an admitted call uses up the allowance, so that retries can't starve a key.
         self._due[key] = due + interval
+        # Other clusters only get what our own callers leave of the rate. So our calls count against
+        # their allowance too, whereas theirs never keep one of ours out.
+        if key is None and OTHER_CLUSTERS in self._due:
+            self._due[OTHER_CLUSTERS] = max(self._due[OTHER_CLUSTERS], now) + interval
         return start_at
 
     def _rejection(self, wait: float) -> OverloadedError:

@@ -21,6 +21,7 @@ from microos._base.types import INDEX_BITS
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
 from microos._peering.checks import check_exportable
+from microos._peering.failures import call_failure, public_failure
 from microos._peering.messages import (
     EVENTS_WAIT,
     CallRequest,
@@ -42,17 +43,16 @@ from microos.errors import (
     RejectedError,
     UnauthorizedError,
     UnavailableError,
-    _causes,
 )
 from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import CopyOffset
 from microos.event._parts import EventParts
 from microos.event._record import SPAN_HEADERS_AT, decode_record, is_redelivery
 from microos.event._topic import matches_any
+from microos.router._endpoint import not_offered
 from microos.router._middleware import EncodedContract
 from microos.router._routing import Routing
-from microos.rpc.failure import error_to_frame
-from microos.rpc.messages import APPLICATION, COMMAND, JSON
+from microos.rpc.messages import APPLICATION, COMMAND, FOR_PEERING, JSON
 
 _decode_catalog: Decoder[CatalogRequest] = Decoder(CatalogRequest)
 _decode_call: Decoder[CallRequest] = Decoder(CallRequest)
@@ -102,13 +102,15 @@ class Exports:
             return rejection(error)
 
     async def _authenticate(self, authorization: str) -> Identity:
+        log = self._auth.log
         peer = self.identify(authorization)
-        if peer is None:
-            # The account may just have been created on another node.
-            is_current = await self._auth.log.catch_up()
+        if peer is None or log.staleness():
+            await log.catch_up()  # The account may just have been created on another node.
+            # A credential never expires, so a node that has missed its deletion would accept it
+            # forever. It counts for as long as an account's secret would get a token here.
+            if staleness := log.staleness():
+                raise NoQuorumError(f"cannot check the credential: {staleness}")
             peer = self.identify(authorization)
-            if peer is None and not (is_current or self._kernel.readiness.has_state.is_set()):
-                raise NoQuorumError("this node can't check credentials yet")
         if peer is None:
             log_event(self._kernel.telemetry.emit, "warning", "peering.wrong_credential")
             raise UnauthorizedError(
@@ -150,19 +152,31 @@ class Exports:
     def _describe_service(self, name: str) -> ExportedService:
         """Summarize our own instances. Imported ones don't count, so no call crosses twice."""
         instances = [each for each in self._catalog.own_instances(name) if each.endpoints]
-        announced = self._catalog.options(name)
-        endpoints: dict[str, EndpointOptions] = {}
-        for instance in instances:
-            for function in instance.endpoints:
-                options = announced.get(instance.node, {}).get(function, DEFAULT_OPTIONS)
-                others = endpoints.get(function, options)
-                endpoints[function] = EndpointOptions(
-                    idempotent=options.idempotent and others.idempotent,
-                    timeout=max(options.timeout or 0.0, others.timeout or 0.0) or None,
-                )
+        functions = dict.fromkeys(function for each in instances for function in each.endpoints)
+        endpoints = {
+            function: options
+            for function in functions
+            if (options := self._options_of(name, function)) and options.is_exportable
+        }
         found = {each.health for each in instances}
         health: Health = next((each for each in HEALTH if each in found), "critical")
         return ExportedService(health, endpoints)
+
+    def _options_of(self, service: str, function: str) -> EndpointOptions | None:
+        """Return what holds for all of our own instances that list an endpoint, if any does."""
+        announced = self._catalog.options(service)
+        declared = [
+            announced.get(each.node, {}).get(function, DEFAULT_OPTIONS)
+            for each in self._catalog.own_instances(service)
+            if function in each.endpoints
+        ]
+        if not declared:
+            return None
+        return EndpointOptions(
+            idempotent=all(each.idempotent for each in declared),
+            timeout=max(each.timeout or 0.0 for each in declared) or None,
+            is_exportable=all(each.is_exportable for each in declared),
+        )
 
     async def _serve_call(self, peer: Identity, request: CallRequest) -> bytes:
         """Call an exported endpoint, and return its encoded result or error."""
@@ -171,36 +185,37 @@ class Exports:
             raise UnauthorizedError(f"service {service!r} is not exported to this credential")
         try:
             self._require_endpoint(request)
+        except MicroosError as error:
+            return encode(public_failure(error))
+        try:
             return encode(await self._call(peer, request))
         except MicroosError as error:
-            for each in _causes(error):
-                each.facts.pop("traceback", None)  # Our source code is none of their business.
-            return encode(error_to_frame(1, error, None))
+            return encode(call_failure(request.endpoint, error))
 
     def _require_endpoint(self, request: CallRequest) -> None:
-        """Reject an internal or made-up endpoint, before the router keeps any state for it."""
+        """Reject an endpoint that we don't offer, before the router keeps any state for it."""
         service, _, function = request.endpoint.rpartition(".")
-        instances = self._catalog.own_instances(service)
-        if not instances:
+        if not self._catalog.own_instances(service):
             message = f"service {service!r} has no live instances in the other cluster"
             raise NoMemberError(message, reason="none_usable")
-        if not any(function in each.endpoints for each in instances):
-            message = f"service {service!r} has no endpoint {function!r} in the other cluster"
+        options = self._options_of(service, function)
+        if options is None or not options.is_exportable:
+            message = not_offered(request.endpoint, "the other cluster")
             raise RejectedError(message, reason="unknown_endpoint")
         # The caller may run this call elsewhere too, which is only safe if it is idempotent.
-        if request.is_repeatable and self._routing.endpoint(request.endpoint).not_idempotent:
+        if request.is_repeatable and not options.idempotent:
             message = f"{request.endpoint} is not idempotent in the other cluster"
             raise UnavailableError(message, reason="not_idempotent")
 
     async def _call(self, peer: Identity, request: CallRequest) -> CallResult:
         # `COMMAND` keeps the call from getting the rights of this process's own service.
-        flags = APPLICATION | COMMAND | (JSON if request.is_json else 0)
+        flags = APPLICATION | COMMAND | FOR_PEERING | (JSON if request.is_json else 0)
         contract = EncodedContract(request.endpoint, request.is_repeatable, None, flags, raises=())
         recorder = self._kernel.telemetry.recorder
         span = recorder.handler("microos.peering", request.span, request.metadata, None)
         with span, acting_as(peer):
             body, metadata = await self._routing.call_for_peering(
-                contract, request.body, request.timeout, request.metadata
+                contract, request.body, request.timeout, request.metadata, request.key, peer.name
             )
         return CallResult(body, dict(metadata))
 
@@ -269,4 +284,4 @@ def rejection(error: MicroosError) -> tuple[int, bytes]:
         status = HTTPStatus.UNAUTHORIZED if is_unknown else HTTPStatus.FORBIDDEN
     elif not isinstance(error, UnavailableError):
         status = HTTPStatus.BAD_REQUEST
-    return status, encode(error_to_frame(1, error, None))
+    return status, encode(public_failure(error))

@@ -72,6 +72,7 @@ class CallRequest(msgspec.Struct, frozen=True, array_like=True):
     """Whether the call may also run elsewhere, as `REPEATABLE` says within a cluster."""
     span: Annotated[bytes, Meta(max_length=SPAN_BYTES)]
     metadata: Metadata
+    key: Annotated[str, Meta(max_length=limits.PEERING_KEY_LENGTH)] | None = None
 
 
 class CallResult(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 import trio
 
+from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.calls.broadcast import call_all
@@ -27,7 +28,7 @@ from microos._peering.status import PeeringStatus
 from microos.auth._driver import AuthDriver
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._registry import rank_nodes
-from microos.errors import MicroosError, RejectedError, UnavailableError
+from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError
 from microos.event._parts import EventParts
 from microos.router._encoded_call import FORWARD, ForwardedCall
 from microos.router._routing import Routing
@@ -266,7 +267,14 @@ class Peerings:
                 public=False,
                 sender=call.caller,
             )
-        return await duty.importer.forward(forwarded.endpoint, forwarded.body, call)
+        key = forwarded.key
+        if key is not None and len(key) > limits.PEERING_KEY_LENGTH:
+            raise LimitError(
+                f"{forwarded.endpoint} was not sent to cluster {forwarded.cluster!r}, because its "
+                f"key exceeds {limits.PEERING_KEY_LENGTH} characters; use a hash of it as the key"
+            )
+        with duty.importer.outcomes.recording(service, call.deadline):
+            return await duty.importer.forward(forwarded.endpoint, forwarded.body, call, key)
 
 
 def _summarize(peering: Peering, reports: list[_MemberReport]) -> PeeringStatus:

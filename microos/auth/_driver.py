@@ -11,14 +11,19 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from microos._base.security.access import Identity, TokenAuthority, TokenRecipient
+from microos._base.security.access import (
+    PEERING_TOKEN_PREFIX,
+    Identity,
+    TokenAuthority,
+    TokenRecipient,
+)
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
 from microos.auth import _tokens as tokens
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import TIMEOUT, AuthLog
 from microos.auth._own_token import ServiceToken
-from microos.auth._peers import PEERING_TOKEN_PREFIX, PeerAccounts
+from microos.auth._peers import PeerAccounts
 from microos.auth._secrets import SecretChecker
 from microos.errors import MicroosError, UnauthorizedError
 

@@ -188,14 +188,9 @@ class TokenIssuer:
 
     def _require_fresh_replica(self) -> None:
         """Raise `NoQuorumError` if this node's replica of the accounts may be too stale."""
-        group = self._kernel.log.group
-        confirmed_at = -inf if group is None else group.freshness.confirmed_at
-        if self._clock.now() - confirmed_at > ACCESS_TOKEN_TTL_MAX:
-            since = "since it started" if confirmed_at == -inf else "for an hour"
-            raise NoQuorumError(
-                f"cannot issue a token: this node has been partitioned {since}, so its account "
-                f"data may be stale; {self._kernel.readiness.reason()}"
-            )
+        if staleness := self._log.staleness():
+            reason = self._kernel.readiness.reason()
+            raise NoQuorumError(f"cannot issue a token: {staleness}; {reason}")
 
     # Signing keys.
 

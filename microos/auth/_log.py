@@ -10,7 +10,7 @@ from microos._base.arguments import require_seconds
 from microos._base.security.access import AuditContext
 from microos._kernel.kernel import Kernel
 from microos.auth._messages import AuthCommand, AuthCommandApplied, LoginGranted
-from microos.auth._state_machine import AuthStateMachine
+from microos.auth._state_machine import ACCESS_TOKEN_TTL_MAX, AuthStateMachine
 from microos.errors import MicroosError
 
 TIMEOUT = 5.0
@@ -55,6 +55,15 @@ class AuthLog:
         """Commit a command and return its result, or raise the state machine's error."""
         require_seconds("timeout", timeout)
         return await self._kernel.log.execute(AuthStateMachine, command, timeout=timeout)
+
+    def staleness(self) -> str:
+        """Return why this node's accounts are too old to check a secret, or an empty string."""
+        group = self._kernel.log.group
+        confirmed_at = -inf if group is None else group.freshness.confirmed_at
+        if self._clock.now() - confirmed_at <= ACCESS_TOKEN_TTL_MAX:
+            return ""
+        since = "since it started" if confirmed_at == -inf else "for an hour"
+        return f"this node has been partitioned {since}, so its account data may be stale"
 
     async def catch_up(self) -> bool:
         """Wait until all committed entries are applied locally, and return True on success.

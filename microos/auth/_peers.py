@@ -11,14 +11,16 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.security.access import EXPORT_PREFIX, Identity, TokenRecipient
+from microos._base.security.access import (
+    EXPORT_PREFIX,
+    PEERING_TOKEN_PREFIX,
+    Identity,
+    TokenRecipient,
+)
 from microos.auth._log import AuthLog
 from microos.auth._messages import StoredAccount
 from microos.auth._passwords import matches_generated
 from microos.errors import UnauthorizedError
-
-PEERING_TOKEN_PREFIX = "peering:"
-"""The start of a peering token, which is `peering:NODE_ID:ACCOUNT`."""
 
 
 def is_peer(account: StoredAccount) -> bool:
@@ -47,18 +49,22 @@ class PeerAccounts:
         return identity == self._identity(identity.name, self._node_id)
 
     async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
-        """Return the identity of a peering token, as a handler sees it."""
+        """Return the identity of a peering token, for the rules. A handler never sees it."""
         holder, _, name = token.removeprefix(PEERING_TOKEN_PREFIX).partition(":")
-        identity = None
-        if recipient is not None and recipient.sender == holder:
-            if self._identity(name, holder) is None:
-                await self._log.catch_up()  # The account may just have been created.
+
+        def accepted() -> Identity | None:
             identity = self._identity(name, holder)
+            if identity is None or recipient is None:
+                return None
+            identity = replace(identity, holder=holder)
+            return identity if recipient.accepts(identity) else None
+
+        if recipient is not None and recipient.sender == holder and accepted() is None:
+            await self._log.catch_up()  # The export may just have been made.
+        identity = accepted()
         if identity is None:
             raise UnauthorizedError("invalid token: the export has ended", reason="unauthenticated")
 
-        # As for a call from one of our own services, the handler's calls don't pass the token on.
-        identity = replace(identity, holder=holder, is_service=True)
         if len(self.verified) >= limits.DECISIONS_MAX:
             self.verified.clear()
         self.verified[token] = identity

@@ -47,6 +47,8 @@ class EndpointOptions(msgspec.Struct, frozen=True, array_like=True):
 
     idempotent: bool = False
     timeout: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    is_exportable: bool = True
+    """False if the endpoint needs what can't come from another cluster: a scope, or a stream."""
 
 
 DEFAULT_OPTIONS = EndpointOptions()

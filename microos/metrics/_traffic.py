@@ -19,6 +19,7 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from microos._base.codec import Decoder, encode_in_order
+from microos._base.security.access import PEERING_CALLER
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.durations import FACTOR
 
@@ -94,7 +95,7 @@ class HistoryPoint(msgspec.Struct, array_like=True):
 
     | kind | name |
     |---|---|
-    | `rpc` | the endpoint that this node called |
+    | `rpc` | the endpoint that this node called, or `ENDPOINT@ACCOUNT` for another cluster |
     | `attempt` | `SERVICE@NODE`, the instance that this node sent an attempt to |
     | `handler` | the local service that handled the call |
     | `http` | `APPLICATION METHOD ROUTE`, for a request that this process served |
@@ -279,11 +280,15 @@ _SourcedCalls = tuple[str, CallKind, str, CallStatistics]
 
 
 def _of_kind(kind: CallKind, points: Iterable[tuple[str, HistoryPoint]]) -> list[_SourcedCalls]:
-    return [
-        (source, kind, name, calls)
-        for source, point in points
-        for name, calls in point.calls.get(kind, {}).items()
-    ]
+    sourced: list[_SourcedCalls] = []
+    for source, point in points:
+        for name, calls in point.calls.get(kind, {}).items():
+            if kind == "rpc" and "@" in name:
+                endpoint, _, account = name.partition("@")
+                sourced.append((PEERING_CALLER + account, kind, endpoint, calls))
+            else:
+                sourced.append((source, kind, name, calls))
+    return sourced
 
 
 def _count(sourced: list[_SourcedCalls]) -> int:

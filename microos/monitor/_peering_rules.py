@@ -45,6 +45,17 @@ def _problems(peering: PeeringStatus, snapshot: ClusterSnapshot) -> Iterator[tup
             f"run `microos doctor` in cluster {name}",
         )
 
+    degraded = {
+        each.service
+        for each in snapshot.imported
+        if (each.cluster, each.health) == (name, "warning")
+    }
+    if degraded:
+        yield (
+            f"has failing calls or health checks in {format_names(sorted(degraded))}",
+            f"look up the callers' errors with `microos logs`, and ask cluster {name} for its own",
+        )
+
     lag = peering.lag or 0.0
     if lag >= snapshot.thresholds.consumer_delay and peering.state != "down":
         yield (

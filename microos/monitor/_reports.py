@@ -104,7 +104,7 @@ class ServiceHealth(msgspec.Struct, frozen=True):
     """The aggregate health of a service's instances, as returned by `node.monitor.services`.
 
     Imported instances only count for a service that this cluster doesn't run itself. That service
-    is as healthy as the best of them.
+    is as healthy as the best of them, except that one instance's warning counts for all.
 
     Example:
         >>> stock = microos.Service("stock")
@@ -261,6 +261,9 @@ class HealthReports:
         else:  # Imported instances are alternative ways to the service, so one good one is enough.
             found = [each.health for each in instances]
             health = min(found, key=HEALTH.index, default="passing")
+            # But a member that has forwarded no calls lately can't know that they fail.
+            if "warning" in found:
+                health = "warning"
         return ServiceHealth(service, health, *(found.count(each) for each in HEALTH))
 
     def readiness(self) -> Readiness:

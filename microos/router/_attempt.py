@@ -181,11 +181,11 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         for split in self._endpoint.service.splits:
             self._count_for_version(split, "overloaded")
 
-    def excuse(self, now: float) -> None:
+    def excuse(self, now: float, error: BaseException | None = None) -> None:
         """Record that the caller is at fault, so that no later outcome counts for anything."""
         if not self._is_settled:
             self._is_settled = True
-            self.record_duration(BaseException(), now)  # The metrics show it as cancelled.
+            self.record_duration(error or BaseException(), now)  # By default, as cancelled.
 
     def missed_short_deadline(self, now: float) -> None:
         """Record a timeout that was too short to count against the circuit.

@@ -54,7 +54,7 @@ from microos.router._selection import OWN_CLUSTER, InstanceSelector
 from microos.router._service import NO_NODES
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
-from microos.rpc.messages import JSON, REPEATABLE, ResponseFrame
+from microos.rpc.messages import FOR_PEERING, JSON, REPEATABLE, ResponseFrame
 from microos.rpc.metadata import Metadata
 
 MARGIN_MIN = 0.002
@@ -81,6 +81,16 @@ class DispatchContext(msgspec.Struct, frozen=True):
     recorder: SpanRecorder
     durations: SpanDurations
     tags: SplitTags
+
+
+class _DurationsFor(msgspec.Struct, frozen=True):
+    """Lets the call history show another cluster as a call's source, instead of this process."""
+
+    account: str
+    durations: SpanDurations
+
+    def add(self, name: str, error: BaseException | None, duration: float) -> None:
+        self.durations.add((name, self.account), error, duration)
 
 
 class UndecodedResult(msgspec.Struct):
@@ -192,6 +202,8 @@ class CallDispatcher:
         if actor.get() is not None:
             # This is an admin command, which must not inherit the permissions of our service.
             flags |= command_flags()
+        if (handler := current_deadline.get()) is not None and handler.is_for_peering:
+            flags |= FOR_PEERING  # Or another cluster could overload what we haven't exported.
         call = OutgoingCall(
             contract, service, name, arguments, deadline, span, key, access_token, flags
         )
@@ -237,7 +249,13 @@ class CallDispatcher:
         return result.decode(contract)
 
     async def call_for_peering(
-        self, contract: EncodedContract, body: bytes, timeout: float, metadata: dict[str, str]
+        self,
+        contract: EncodedContract,
+        body: bytes,
+        timeout: float,
+        metadata: dict[str, str],
+        key: str | None,
+        account: str,
     ) -> tuple[bytes, Mapping[str, str]]:
         """Make another cluster's call. See `Routing.call_for_peering`."""
         now = self._scheduler.now()
@@ -245,17 +263,19 @@ class CallDispatcher:
         name = contract.name
         endpoint = shared.look_up(name)
         service = endpoint.service.name
-        span = shared.recorder.span("call", name, durations=shared.durations)
+        durations = _DurationsFor(account, shared.durations)
+        span = shared.recorder.span("call", name, durations=durations)
         token = self._access.token_for(service)
         call = OutgoingCall(
-            contract, service, name, (), now + timeout, span, None, token, contract.flags, metadata
+            contract, service, name, (), now + timeout, span, key, token, contract.flags, metadata
         )
         call._selector = OWN_CLUSTER
         call._is_peering = True
         # The other cluster may have sent a repeatable call elsewhere too, so it may have run.
         call._was_hedged = bool(contract.idempotent)
-        # It has also chosen the deadline, and mustn't be able to open our circuits with that.
-        call._fair_timeout = endpoint.fair_timeout(is_imposed=True)
+        # It has also chosen the deadline and the input, so its timeouts never open our circuits.
+        # Outlier detection still finds an instance that hangs.
+        call._fair_timeout = inf
 
         endpoint.calls += 1
         endpoint.in_progress += 1
@@ -687,6 +707,10 @@ def _record_failure(
     with shared_state.lock:
         if _may_be_senders_fault(streams, error):
             attempt.excuse(now)
+        elif call._flags & FOR_PEERING and is_overload(error) and not attempt.instance.cluster:
+            # The instance may well have room for our own calls. If they avoided it, they could even
+            # fail over to the very cluster that is overloaded.
+            attempt.excuse(now, error)
         elif call._was_hurried(attempt.since, error, now):
             if streams is not None and streams.have_started:
                 attempt.excuse(now)

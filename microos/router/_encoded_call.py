@@ -27,6 +27,7 @@ class ForwardedCall(msgspec.Struct, frozen=True, array_like=True):
     cluster: str
     endpoint: str
     body: bytes
+    key: str | None = None
 
 
 class EncodedCall(msgspec.Struct, eq=False):
@@ -78,7 +79,7 @@ class EncodedCall(msgspec.Struct, eq=False):
         if cluster := attempt.instance.cluster:
             node_id = forwarder_of(attempt.instance)
             endpoint = FORWARD
-            body = encode(ForwardedCall(cluster, call.endpoint, body))
+            body = encode(ForwardedCall(cluster, call.endpoint, body, call.key))
             flags &= ~APPLICATION  # Otherwise, the call couldn't reach an internal endpoint.
 
         return calls.post(

@@ -86,6 +86,15 @@ def affinity_of(key: str | None, selector: InstanceSelector | None) -> str | Non
     return key
 
 
+def not_offered(endpoint: str, cluster: str) -> str:
+    """Return why another cluster takes no calls to an endpoint of an exported service."""
+    service, _, function = endpoint.rpartition(".")
+    return (
+        f"service {service!r} offers no endpoint {function!r} in {cluster}; check the name, and "
+        "note that an endpoint isn't offered if it requires a scope, has a stream or is internal"
+    )
+
+
 def _suggestion(name: str, names: Collection[str]) -> str:
     """Return a "did you mean …?" hint for the closest match, or an empty string."""
     if len(names) > SUGGESTION_CANDIDATES_MAX:
@@ -143,6 +152,10 @@ class RoutedEndpoint:
         """Instances that rejected the endpoint as unknown, keyed by node ID. Each entry is dropped
         when the instance's announcement changes.
         """
+        self._was_served_here = False
+        """Whether we have seen an instance in our own cluster that announces the endpoint."""
+        self._unoffered: dict[str, str] = {}
+        """The cluster of each imported candidate that lacks the endpoint, keyed by node ID."""
         self.candidates = self._find_candidates()
         """The instances that may serve the endpoint. Read-only."""
         self._read_options()
@@ -212,8 +225,15 @@ class RoutedEndpoint:
         if all(instances[each.node_id].cluster for each in announcing):
             # Another cluster mustn't capture an internal endpoint's calls by announcing its name.
             announcing += self.service.by_cluster(eligible).get("", ())
+        else:
+            self._was_served_here = True
         # If all have rejected the endpoint, they remain candidates, and `is_missing` detects that.
         candidates = announcing or eligible or possible
+        self._unoffered = {
+            each.node_id: instance.cluster
+            for each in candidates
+            if (instance := instances[each.node_id]).cluster and not self._is_announced_by(instance)
+        }
         if len(candidates) == len(all_candidates):
             return all_candidates  # The balancer's fast path recognizes its own tuple by identity.
         return tuple(candidates)
@@ -221,6 +241,7 @@ class RoutedEndpoint:
     def _is_announced_by(self, instance: Instance) -> bool:
         # A peering that is down may not know its endpoints. Its calls must learn that it is down.
         is_unknown = bool(instance.cluster) and not instance.endpoints
+        is_unknown = is_unknown and instance.health == "critical"
         return is_unknown or self.function in instance.endpoints
 
     def _may_serve(self, instance: Instance) -> bool:
@@ -439,7 +460,7 @@ class RoutedEndpoint:
         service = self.service
 
         # First, rule out the instances that must not get the call.
-        is_restricted = selector is not None or tried or declined
+        is_restricted = selector is not None or tried or declined or self._unoffered
         avoided: Collection[str] = ()
         if (self.outliers.probations or self.outliers.reported) and self.circuits is not None:
             avoided = self.outliers.draw_avoided(affinity_of(key, selector), now)
@@ -674,6 +695,11 @@ class RoutedEndpoint:
                 selected += self._imported_beyond_split(selector, now, tried, obstacle)
             if not selected:
                 raise self._no_match_error(selector)
+        if self._unoffered:  # They are only candidates if no instance announces the endpoint.
+            offered = tuple([each for each in selected if each.node_id not in self._unoffered])
+            if not offered:
+                raise self._not_offered_error(self._unoffered[selected[0].node_id], selector)
+            selected = offered
 
         # Circuits come before the remaining filters, because panic mode depends on what fraction
         # of a cluster's selected instances have an open one.
@@ -844,7 +870,18 @@ class RoutedEndpoint:
         instances = self.service.instances
         return tuple(each for each in self.candidates if selector.includes(instances[each.node_id]))
 
-    def _no_match_error(self, selector: InstanceSelector) -> NoMemberError:
+    def _not_offered_error(self, cluster: str, selector: InstanceSelector | None) -> MicroosError:
+        message = not_offered(self.name, f"cluster {cluster!r}")
+        if self._was_served_here and not (selector is not None and selector.cluster):
+            # The call was meant for our own instances, and will work once one of them is back.
+            message = f"service {self.service.name!r} has no live instances here, and {message}"
+            return NoMemberError(message, reason="none_usable")
+        return RejectedError(message, reason="unknown_endpoint")
+
+    def _no_match_error(self, selector: InstanceSelector) -> MicroosError:
+        matching = filter(selector.includes, self.service.instances.values())
+        if selector.cluster and any(not self._is_announced_by(each) for each in matching):
+            return self._not_offered_error(selector.cluster, selector)
         if selector.is_binding:
             return NoMemberError(
                 f"{self.name!r} is only served by instances that have no share of the traffic; "

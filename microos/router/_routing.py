@@ -185,14 +185,21 @@ class Routing:
         return dispatcher.call(*call)
 
     def call_for_peering(
-        self, contract: EncodedContract, body: bytes, timeout: float, metadata: dict[str, str]
+        self,
+        contract: EncodedContract,
+        body: bytes,
+        timeout: float,
+        metadata: dict[str, str],
+        key: str | None,
+        account: str,
     ) -> Coroutine[Any, Any, tuple[bytes, Mapping[str, str]]]:
         """Pass another cluster's call to one of our own instances, in the node's thread.
 
         The result is the response's body and metadata. This process's middleware doesn't apply,
         because it might lend the call the application's credentials.
         """
-        return self._peering_dispatcher.call_for_peering(contract, body, timeout, metadata)
+        dispatcher = self._peering_dispatcher
+        return dispatcher.call_for_peering(contract, body, timeout, metadata, key, account)
 
     @cached_property
     def _peering_dispatcher(self) -> CallDispatcher:

@@ -29,6 +29,7 @@ from math import inf
 
 from microos._base import limits
 from microos.rpc.messages import (
+    DEPTH_BITS,
     DEPTH_SHIFT,
     INTERNAL_PREFIX,
     ITEMS_PREFIX,
@@ -86,7 +87,7 @@ class CallLanes(dict[tuple[str, int, int], CallLane]):
         """Return the lane for a call. Both ends derive the same lane from the `CallFrame`."""
         permits = limits.STREAMS_MAX if flags & (STREAMS | LONG_POLL) else limits.RPC_CALLS_MAX
         if not endpoint.startswith(INTERNAL_PREFIX):
-            depth = flags >> DEPTH_SHIFT
+            depth = (flags & DEPTH_BITS) >> DEPTH_SHIFT
             if depth >= limits.RPC_DEPTHS:
                 depth = limits.RPC_DEPTHS - 1
             return self["", depth, permits]

@@ -121,6 +121,11 @@ REPEATABLE = 128
 DEPTH_SHIFT = 8
 """The bit offset within the flags at which the call's nesting depth is stored (`lanes.py`)."""
 
+DEPTH_BITS = 0xFF << DEPTH_SHIFT
+
+FOR_PEERING = 1 << 16
+"""Marks another cluster's call, and the calls that its handler makes. Our own calls come first."""
+
 DRAINING = 1
 """The bit in `LoadReport.flags` that is set while the callee rejects new calls."""
 

@@ -30,7 +30,8 @@ class Call(msgspec.Struct, frozen=True):
 
     caller: str
     """The name of the calling service, or an empty string if the caller isn't a service. The name
-    is derived from the connection, so it can't be overridden through metadata.
+    is derived from the connection, so it can't be overridden through metadata. For another
+    cluster, it is `peering NAME`, with the name of the export. No service has a space in its name.
     """
 
     deadline: float
@@ -49,7 +50,10 @@ class Call(msgspec.Struct, frozen=True):
     """Metadata to send back with the response, where the caller's middleware can read it."""
 
     identity: Identity | None = None
-    """The account on whose behalf the call is made, or None if the call carries no valid token."""
+    """The account on whose behalf the call is made, or None if the call carries no valid token.
+
+    A call from another cluster has none.
+    """
 
     node: str = ""
     """The ID of the calling node, taken from the connection."""
@@ -139,10 +143,13 @@ class call_context(HandlerDeadline):
 
     __slots__ = ("_acting", "_deadline_token", "_node_token", "_user_token", "call")
 
-    def __init__(self, node: Any, call: Call, now: Callable[[], float]) -> None:
+    def __init__(
+        self, node: Any, call: Call, now: Callable[[], float], is_for_peering: bool = False
+    ) -> None:
         self.call: Call | None = call
         self._node_token = hosting_node.set(node)
         self.deadline = call.deadline
+        self.is_for_peering = is_for_peering
         self._now = now
         self._deadline_token = current_deadline.set(self)
         self._acting = None if call.identity is None else acting_as(call.identity)
@@ -163,5 +170,6 @@ class call_context(HandlerDeadline):
 
     def _end(self) -> None:
         self.call = None
+        self.is_for_peering = False
         if self._acting is not None:
             end_acting(self._acting)

@@ -289,8 +289,10 @@ class ServiceHost:
         else:
             calls.serve(endpoint.name, handler, is_application=True)
         # How long a stream takes is up to its reader, and microos's own services bound their work.
-        if service.shed_load and not (service._is_reserved or endpoint.has_streams):
-            calls.handlers.shedders[endpoint.name] = LoadShedder(endpoint.name)
+        if not (service._is_reserved or endpoint.has_streams):
+            calls.handlers.prioritized.add(endpoint.name)
+            if service.shed_load:
+                calls.handlers.shedders[endpoint.name] = LoadShedder(endpoint.name)
 
     def message_subscribers(self) -> dict[str, MessageSubscriber]:
         """Return the services' handlers for transient messages, by subscription name."""

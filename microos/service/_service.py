@@ -108,7 +108,7 @@ class Service:
             instances.
         shed_load: Whether an instance refuses the calls that it can't finish in time, with
             `OverloadedError`, before their handlers start. Defaults to True. Without it, calls
-            queue until they time out.
+            queue until they time out, except for those of other clusters, which yield to yours.
         task_defaults: A dict of `microos.task.TaskOptions`, such as `{"attempts": 3}`, for each
             task and cron job that doesn't set them itself. Empty by default.
 
@@ -1019,7 +1019,8 @@ def _announced_options(service: Service) -> dict[str, EndpointOptions]:
     announced = {}
     for endpoint in service._endpoints.values():
         timeout = None if endpoint.timeout is None else float(endpoint.timeout)
-        options = EndpointOptions(bool(endpoint.idempotent), timeout)
+        is_exportable = endpoint.scope is None and not endpoint.has_streams
+        options = EndpointOptions(bool(endpoint.idempotent), timeout, is_exportable)
         if options != DEFAULT_OPTIONS and not endpoint.is_subscriber:
             announced[endpoint.function] = options
     return announced

@@ -51,7 +51,14 @@ from microos._base.exceptions import (
     origin_of,
     unwrap_group,
 )
-from microos._base.security.access import LEEWAY, Authorizer, Identity, TokenRecipient
+from microos._base.security.access import (
+    LEEWAY,
+    PEERING_CALLER,
+    PEERING_TOKEN_PREFIX,
+    Authorizer,
+    Identity,
+    TokenRecipient,
+)
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event
 from microos._base.telemetry.span_recorder import current_span
@@ -60,7 +67,7 @@ from microos._endpoints.protection import BY_SERVICE, RateLimiter
 from microos._endpoints.types import is_async, require_awaited
 from microos._kernel.calls.incoming import NO_METADATA, Handler, HandlerStreams, IncomingCall
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
-from microos._kernel.execution.handle import run_inline
+from microos._kernel.execution.handle import current_deadline, run_inline
 from microos._kernel.execution.portal.activity import activity_context
 from microos._kernel.execution.portal.proxy import Adapter, SameLoopAdapter
 from microos._kernel.execution.scheduler import Scheduler
@@ -75,7 +82,7 @@ from microos.monitor._checks import BoundCheck, HealthCheck
 from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
 from microos.router._retry import TRANSIENT
-from microos.rpc.messages import COMMAND, JSON, REPEATABLE, STREAMS, HandlerResponse
+from microos.rpc.messages import COMMAND, FOR_PEERING, JSON, REPEATABLE, STREAMS, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
 from microos.service._service import Service, task_context_of
@@ -154,7 +161,7 @@ class HandlerCall(msgspec.Struct):
     metadata: Metadata
     """The metadata that the caller sent. Its keys are case-insensitive."""
     caller: str
-    """The name of the calling service, taken from the connection."""
+    """The name of the calling service, taken from the connection, or else `peering NAME`."""
     deadline: float
     """The time at which the call times out, in seconds on this node's monotonic clock."""
 
@@ -391,6 +398,11 @@ class _EndpointServer:
         reply_metadata: dict[str, str] = {}
         calling_service = incoming.source
         calling_node = incoming.caller
+        if identity is not None and token.startswith(PEERING_TOKEN_PREFIX):
+            # The account has served to authorize the call, and the application never sees it. All
+            # visitors of the other cluster would otherwise be one user, who is logged in.
+            calling_service = PEERING_CALLER + identity.name
+            identity = None
         call = Call(
             calling_service,
             incoming.deadline,
@@ -403,7 +415,9 @@ class _EndpointServer:
         )
 
         # Run the handler in the cheapest way that this endpoint allows.
-        with call_context(self._initial_node, call, self._scheduler.now), self._sentry_scope():
+        is_for_peering = incoming.flags & FOR_PEERING != 0
+        context = call_context(self._initial_node, call, self._scheduler.now, is_for_peering)
+        with context, self._sentry_scope():
             try:
                 if self._has_streams or incoming.flags & STREAMS:
                     self._endpoint.check_streams(incoming.flags)
@@ -520,7 +534,7 @@ class _EndpointServer:
             await limiter.admit(key, incoming)
             return decoded
         assert self._endpoint.limit is not None
-        if self._endpoint.limit.key == BY_SERVICE:
+        if self._endpoint.limit.key == BY_SERVICE or call.caller.startswith(PEERING_CALLER):
             key = call.caller
         else:
             # The limit is by account, and all anonymous callers share one allowance.
@@ -628,7 +642,9 @@ class _EndpointServer:
         else:
             arguments = call.arguments
 
-        with call_context(self._runner.node, current, self._scheduler.now):
+        outer = current_deadline.get()
+        is_for_peering = outer is not None and outer.is_for_peering
+        with call_context(self._runner.node, current, self._scheduler.now, is_for_peering):
             return await call._run(*arguments)
 
     def _keyword_values(self, call: HandlerCall) -> list[Any]:

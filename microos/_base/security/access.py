@@ -48,6 +48,12 @@ EXPORT_SERVICE = EXPORT_PREFIX + "service:"
 EXPORT_TOPIC = EXPORT_PREFIX + "topic:"
 """These are followed by a service's name and by a topic pattern."""
 
+PEERING_TOKEN_PREFIX = "peering:"
+"""The start of a peering token, which is `peering:NODE_ID:ACCOUNT` (`auth/_peers.py`)."""
+
+PEERING_CALLER = "peering "
+"""Followed by its account's name, this is how another cluster is named as a caller."""
+
 PLATFORM_SCOPES = (
     ADMIN,
     ADMIN_READ,
@@ -344,9 +350,12 @@ class TokenRecipient(NamedTuple):
 
     def accepts(self, identity: Identity) -> bool:
         """Return whether a valid token is meant for this call."""
+        service, _, _ = self.endpoint.rpartition(".")
+        if identity.token.startswith(PEERING_TOKEN_PREFIX):
+            return identity.holder == self.sender and EXPORT_SERVICE + service in identity.scopes
         if identity.holder:
             return identity.holder == self.sender
-        return not identity.audience or self.endpoint.rpartition(".")[0] in identity.audience
+        return not identity.audience or service in identity.audience
 
 
 class TokenAuthority:
@@ -797,6 +806,12 @@ class Authorizer:
             token_error = ""
         else:
             identity, token_error = await in_node(self.identify(token, recipient))
+        if identity is None and token.startswith(PEERING_TOKEN_PREFIX):
+            # The node that took the request hasn't heard of the change yet. Other calls with an
+            # invalid token count as anonymous, which would let this one in if there is no policy.
+            account = token.split(":", 2)[-1]
+            self._observe(AccessDenied(endpoint, account, source, token_error, True))
+            raise UnauthorizedError(f"{endpoint} is no longer exported to this credential")
 
         # The node's thread may replace the policy while we decide, and it then replaces the cache
         # too. Take the cache first, so that an outdated decision ends up in the discarded one.

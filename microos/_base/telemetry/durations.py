@@ -180,7 +180,7 @@ class SpanDurations(Histogram):
     _series: dict[Labels, _EncodedSeries]  # type: ignore[assignment]
 
     def __init__(self, registry: Registry, name: str, help: str, *labels: str) -> None:
-        self._has_names = bool(labels)
+        self._name_count = len(labels)
         self._buffers: dict[_BufferKey, list[float]] = {}
         """The durations that haven't been merged yet. Any thread may append."""
         self._recent: dict[Labels, Distribution] = {}
@@ -190,7 +190,8 @@ class SpanDurations(Histogram):
         """Record the duration of one operation.
 
         Args:
-            name: The span name, or a tuple if it has several labels.
+            name: The span name, or a tuple if it has several labels. Any further items only
+                distinguish the recent durations (`take`).
             error: The exception that ended the operation, or None if it succeeded.
             duration: The duration in seconds.
         """
@@ -261,14 +262,14 @@ class SpanDurations(Histogram):
         if not durations or INTERNAL_BUCKET in key.name:
             return
 
-        labels: Labels = (key.outcome, key.error)
-        if self._has_names:
+        names: Labels = ()
+        if self._name_count:
             names = (key.name,) if isinstance(key.name, str) else key.name
-            labels = (*names, *labels)
+        labels = (*names[: self._name_count], key.outcome, key.error)
         batch = Distribution.from_values(durations)
         series = self._series.setdefault(_bounded(labels, self._series), _EncodedSeries())
         series.merge(batch)
-        recent_labels = _bounded(labels, self._recent)
+        recent_labels = _bounded((*names, key.outcome, key.error), self._recent)
         self._recent.setdefault(recent_labels, Distribution(factor=FACTOR)).merge(batch)
 
     @property

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 
 import trio
@@ -15,15 +16,19 @@ from microos._base.task_pool import JobRunner
 from microos._kernel.calls.call_streams import CallStreams
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._kernel.calls.peer import FROM_HANDLER, CallPeer
+from microos._kernel.calls.priority import CallPriority, Turn
 from microos._kernel.calls.streams import ItemSender
 from microos._kernel.execution.handle import call_depth
+from microos._kernel.execution.portal.threads import after_abandoned
 from microos._kernel.execution.scheduler import Cancellable, Scheduler
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.rpc.effects import CallArrived
 from microos.rpc.messages import (
     COMMAND,
+    DEPTH_BITS,
     DEPTH_SHIFT,
     DRAINING,
+    FOR_PEERING,
     STREAMS,
     HandlerResponse,
     LoadReport,
@@ -34,7 +39,7 @@ HandlerResult = bytes | HandlerResponse | MicroosError
 _NO_CALL = 0
 """The call ID of a handler that doesn't belong to a call. Real IDs start at 1."""
 
-_WITHOUT_DEPTH = (1 << DEPTH_SHIFT) - 1
+_WITHOUT_DEPTH = ~DEPTH_BITS
 """Masks the nesting depth out of a call's flags."""
 
 
@@ -62,6 +67,11 @@ class HandlerSupervisor:
         """The worker pool, or None if the node isn't running."""
         self.shedders: dict[str, LoadShedder] = {}
         """The load shedder of each endpoint that has one."""
+        self._peering_shedders: dict[str, LoadShedder] = {}
+        """Those for other clusters' calls, whose deadlines mustn't get our own calls shed."""
+        self.prioritized: set[str] = set()
+        """The endpoints at which the calls of other clusters yield to our own."""
+        self._priority = CallPriority()
         self.count_shed: Callable[[str], None] = lambda endpoint: None
         """Adds a call that has been shed to the metrics."""
         self.undrained: dict[str, None] = {}
@@ -81,6 +91,7 @@ class HandlerSupervisor:
         """Make both supervisors include each other's handlers in their counts and load reports."""
         self._running_elsewhere = other._running
         other._running_elsewhere = self._running
+        self._priority = other._priority
 
     def accept(self, peer: CallPeer, call: CallArrived, handler: Handler) -> None:
         """Start the handler of a call, or reject the call if the node is stopping or full."""
@@ -90,21 +101,39 @@ class HandlerSupervisor:
             return
 
         # Shed the call here, before it has cost a task, a span or the decoding of its arguments.
+        endpoint = call.endpoint
+        scheduler = self._scheduler
+        now = scheduler.now()
+        budget = call.deadline - now
+        is_own = not call.flags & FOR_PEERING
         admission = None
-        if (shedder := self.shedders.get(call.endpoint)) is not None:
-            now = self._scheduler.now()
-            admission = shedder.admit(now, call.deadline - now, call.waited)
+        if (shedder := self.shedders.get(endpoint)) is not None:
+            if not is_own:
+                if endpoint not in self._peering_shedders:
+                    self._peering_shedders[endpoint] = LoadShedder(endpoint)
+                shedder = self._peering_shedders[endpoint]
+            admission = shedder.admit(now, budget, call.waited)
             if admission is None:
-                self.count_shed(call.endpoint)
+                if is_own:
+                    self._priority.shed_own(endpoint, now)
+                self.count_shed(endpoint)
                 load = LoadReport(in_flight=shedder.running, service_us=0)
                 peer.connection.fail(call.id, shedder.rejection(), load)
                 return
+
+        turn = None
+        if endpoint in self.prioritized:
+            if is_own:
+                turn = self._priority.start_own(endpoint, scheduler, now, budget, call.waited)
+            else:
+                depth = call.flags & DEPTH_BITS
+                turn = self._priority.start_other(endpoint, scheduler, now, call.waited, depth)
 
         peer.scopes[call.id] = None
         if call.flags & STREAMS:
             # Register the stream now, because the first pull request follows immediately.
             peer.streams[FROM_HANDLER, call.id] = ItemSender(call.endpoint, self._scheduler)
-        self.workers.start(self._handle, peer, call, handler, admission)
+        self.workers.start(self._handle, peer, call, handler, admission, turn)
 
     def start(self, endpoint: str, handler: Handler) -> None:
         """Run a handler outside any call, and discard its result.
@@ -115,7 +144,7 @@ class HandlerSupervisor:
         if self.draining or self.workers is None:
             raise self.rejection(endpoint)
         call = CallArrived(_NO_CALL, endpoint, body=b"", deadline=inf, attempt=1, metadata=None)
-        self.workers.start(self._handle, self._nobody, call, handler, None)
+        self.workers.start(self._handle, self._nobody, call, handler, None, None)
 
     @property
     def running(self) -> int:
@@ -134,6 +163,7 @@ class HandlerSupervisor:
         call: CallArrived,
         handler: Handler,
         admission: Admission | None,
+        turn: Turn | None,
     ) -> None:
         """Run one handler, and send its result or exception to the caller."""
         started = self._scheduler.now()
@@ -142,6 +172,8 @@ class HandlerSupervisor:
         if is_call and not self._try_to_begin(scope, peer, call, started):
             if admission is not None:
                 admission.end(started, is_finished=False)
+            if turn is not None:
+                turn.end(is_finished=False)
             return
 
         service = call.endpoint.rpartition(".")[0]
@@ -151,6 +183,11 @@ class HandlerSupervisor:
 
         result: HandlerResult | None = None  # It stays None if the handler is cancelled.
         try:
+            if turn is not None and not (turn.has_started or await turn.wait(call.deadline)):
+                if admission is not None:
+                    admission.discard()
+                self.count_shed(call.endpoint)
+                raise turn.rejection()
             streams = self._streams.of_handler(peer, call.id) if has_streams else None
             # A call normally comes from the peer's service, but an admin command comes from no
             # service.
@@ -179,6 +216,10 @@ class HandlerSupervisor:
             self._running[service] -= 1
             if admission is not None:
                 admission.end(self._scheduler.now(), result is not None)
+            if turn is not None and result is not None:
+                turn.end(is_finished=True)
+            elif turn is not None:  # A `def` handler keeps running after it has been cancelled.
+                after_abandoned(partial(turn.end, is_finished=False))
             if has_streams:
                 peer.streams.pop((FROM_HANDLER, call.id), None)
                 peer.readers.pop(call.id, None)
@@ -215,7 +256,7 @@ class HandlerSupervisor:
             return False
         peer.scopes[call.id] = scope
         # The handler's own calls use the next lane, so they never wait for this call's permit.
-        depth = (call.flags >> DEPTH_SHIFT) + 1
+        depth = ((call.flags & DEPTH_BITS) >> DEPTH_SHIFT) + 1
         call_depth.set(depth if depth < limits.RPC_DEPTHS else limits.RPC_DEPTHS - 1)
         return True
 

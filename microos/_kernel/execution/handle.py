@@ -48,7 +48,7 @@ class HandlerDeadline:
         now: Reads the clock of the handler's node, from any thread.
     """
 
-    __slots__ = ("_now", "deadline")
+    __slots__ = ("_now", "deadline", "is_for_peering")
 
     def __init__(self, deadline: float, now: Callable[[], float]) -> None:
         self._now = now
@@ -56,6 +56,8 @@ class HandlerDeadline:
         """The deadline, according to the node's clock. It is reset to `inf` when the handler
         returns, so that it no longer applies to any background tasks that the handler spawned.
         """
+        self.is_for_peering = False
+        """Whether the handler works for another cluster, so that its calls must yield too."""
 
     def time_left(self) -> float:
         """Return the seconds until the deadline, which are negative once it has passed.

@@ -170,7 +170,11 @@ class Clusters:
 
 def _lists(node: Node, service: str, cluster: str) -> bool:
     instances = node.discovery.instances(service)
-    return any(each.cluster == cluster and each.endpoints for each in instances)
+    # An imported instance is critical until the first poll, and may offer no endpoint after it.
+    return any(
+        each.cluster == cluster and (each.endpoints or each.health != "critical")
+        for each in instances
+    )
 
 
 async def _ask(cluster: Cluster, operation: str, **arguments: Any) -> Any:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 import microos.monitor
+from microos._base.security.access import EXPORT_SERVICE, EXPORT_TOPIC, PEERING_CALLER
 from microos._node.admin.cluster_view import (
     CallEdge,
     CallRates,
@@ -74,8 +75,9 @@ class PeeringMapEntry(Struct):
     """`peering NAME`, as in edges and publishers. No service has a space in its name."""
     health: HealthLevel
     state: str
+    """As in `microos peering list`, or `importer` for a cluster that only uses our exports."""
     latency: float | None
-    """The round-trip time in seconds, or null if the peering is down."""
+    """The round-trip time in seconds, or null if the peering is down or only an importer."""
     lag: float | None
     """The seconds for which events may have been waiting, or null if nobody copies any."""
 
@@ -95,6 +97,7 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
         return [], ""
     flows = _TopicFlows(cluster, caller)
     flows.add_transient_subscribers()
+    flows.add_importers(_exports(cluster, caller, EXPORT_TOPIC))
     # The rest comes from the event store. If that is down, a partial map is better than none.
     try:
         with caller.clock.timeout_at(caller.clock.now() + TOPICS_TIMEOUT):
@@ -106,6 +109,19 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
         problem = str(error)
     explanation = f"Some publishers or consumer groups are missing: {problem}."
     return list(flows.topics.values()), explanation
+
+
+def _exports(cluster: ClusterView, caller: AdminCaller, prefix: str) -> list[tuple[str, str]]:
+    """Return each importer with each of its services or topics, if the caller may list accounts."""
+    if not caller.access.has_scope("account.list", "microos:account:read"):
+        return []
+    return [
+        (PEERING_CALLER + account.name, scope.removeprefix(prefix))
+        for account in cluster.node.auth.accounts.list()
+        if not account.is_disabled
+        for scope in account.scopes
+        if scope.startswith(prefix)
+    ]
 
 
 class _TopicFlows:
@@ -121,6 +137,10 @@ class _TopicFlows:
             for instance in instances:
                 for subscription in instance.subscriptions:
                     self._add(subscription.patterns, TopicSubscriber(service, subscription.group))
+
+    def add_importers(self, exports: list[tuple[str, str]]) -> None:
+        for importer, pattern in exports:
+            self._add((pattern,), TopicSubscriber(importer, group=""))
 
     async def add_consumer_groups(self) -> None:
         for group in await self._cluster.node.events.groups():
@@ -171,9 +191,17 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
     traffic = cluster.traffic
     topics, topics_error = await _topic_flows(cluster, caller)
 
+    # An importer is on the map before it has made any calls.
+    called = {(edge.source, edge.to) for edge in traffic.edges}
+    unused = [
+        CallEdge(*rates_of(traffic.idle), importer, service)
+        for importer, service in _exports(cluster, caller, EXPORT_SERVICE)
+        if (importer, service) not in called
+    ]
+
     # Also include non-service callers, and services that received calls but have no instances.
     names = list(cluster.services)
-    for edge in traffic.edges:
+    for edge in (*traffic.edges, *unused):
         names += [edge.source, edge.to]
     for topic in topics:
         names += topic.publishers
@@ -189,12 +217,16 @@ async def service_map(node: Node, span: Period = 900, *, caller: AdminCaller) ->
         for service in each.services
     ]
     names += [edge.source for edge in forwarded]
+    names = [name for name in dict.fromkeys(names) if name not in peerings]
+    # A cluster that we import from under the name of its export gets one box for both directions.
+    importers = [name for name in names if name.startswith(PEERING_CALLER)]
     return ServiceMap(
-        [_map_entry(cluster, name) for name in dict.fromkeys(names) if name not in peerings],
-        [*traffic.edges, *forwarded],
+        [_map_entry(cluster, name) for name in names if name not in importers],
+        [*traffic.edges, *unused, *forwarded],
         topics,
         topics_error,
-        [_peering_entry(cluster, name, each) for name, each in peerings.items()],
+        [_peering_entry(cluster, name, each) for name, each in peerings.items()]
+        + [PeeringMapEntry(name, "ok", "importer", latency=None, lag=None) for name in importers],
     )
 
 

@@ -15,6 +15,7 @@ const BOX_HEIGHT = 46;
 const ROW_HEIGHT = 118;
 
 const worstFirst = (a, b) => b.error_rate - a.error_rate || b.rate - a.rate;
+const isPeeringName = (name) => name.startsWith("peering ");
 
 // Adds a box for each peering and topic, named "topic NAME" because a service can't have a space in
 // its name. All of a service's subscriptions to one topic share an edge.
@@ -243,7 +244,7 @@ export function ServiceMap({ data, showAll }) {
   const isLabeled = (edge) => {
     if (edge.isEvent && !edge.groups?.length) return false;
     if (edge.from === active) return true;
-    const isForwarded = edge.rate > 0 && edge.to.startsWith("peering ");
+    const isForwarded = edge.rate > 0 && [edge.from, edge.to].some(isPeeringName);
     const isNotable = edge.isEvent || isForwarded || errorLevel(edge.error_rate);
     const isRelevant = active ? edge.to === active : isNotable;
     return isRelevant && worstCalls.get(edge.to) === edge;
