@@ -85,8 +85,7 @@ def test_a_credential_reaches_only_what_is_exported(policy: Any, seed: int) -> N
 
         assert await outcome("rate.quote") == "200 result"
         assert await outcome("rate.quote", is_repeatable=True) == "200 UnavailableError"
-        assert await outcome("rate.reset") == "200 UnauthorizedError"
-        for endpoint in ("rate.debug", "rate.history", "rate.*", "rate."):
+        for endpoint in ("rate.reset", "rate.debug", "rate.history", "rate.*", "rate."):
             assert await outcome(endpoint) == "200 RejectedError"
         for endpoint in (
             "payroll.salaries",
@@ -122,6 +121,32 @@ def test_a_credential_reaches_only_what_is_exported(policy: Any, seed: int) -> N
         assert await outcome("rate.quote") == "200 result"
         await nodes.ask(0, "account.delete", token=admin, name="eu")
         assert await outcome("rate.quote") == "401 UnauthorizedError"
+
+    scenario()
+
+
+@pytest.mark.guarantee("peering", "The credential")
+@pytest.mark.parametrize("is_deleted", [True, False], ids=["deleted", "narrowed"])
+def test_a_callee_refuses_an_export_that_only_the_relaying_node_still_knows(
+    is_deleted: bool, seed: int
+) -> None:
+    @testing.clusters({"eu": (1,), "us": (1, rate)}, seed=seed, backend="trio")
+    async def scenario(world: testing.Clusters) -> None:
+        us = world["us"]
+        await world.peer("eu", "us", services=["rate"])
+        assert await world["eu"][0].call(quote) == 1
+
+        # The node that takes the requests goes on accepting the credential, as a stale one would.
+        peers = features_of(us[0]).peering.exports._auth.peers
+        stale = peers._identity("eu", us[0].id)
+        peers.authenticate = lambda name, secret: stale  # type: ignore[method-assign]
+        if is_deleted:
+            await us.ask(0, "account.delete", name="eu")
+        else:
+            await us.ask(0, "peering.export", name="eu", services=["payroll"])
+
+        with pytest.raises(microos.UnauthorizedError, match="no longer exported"):
+            await world["eu"][0].call(quote)
 
     scenario()
 

@@ -120,7 +120,7 @@ def test_a_call_keeps_its_types_errors_deadline_and_trace(seed: int) -> None:
         with microos.span("order"):
             seen = await eu.call(rate.context, timeout=2.0)
             assert 1.9 < seen.pop("deadline") - called_at < 1.96  # The response needs the rest.
-            assert seen == {"trace": current_trace_id(), "caller": "", "account": "eu"}
+            assert seen == {"trace": current_trace_id(), "caller": "peering eu", "account": None}
 
         # Cancelling reaches the handler, and a call that can't return in time isn't sent.
         with trio.move_on_after(1.0):

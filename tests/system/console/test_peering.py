@@ -21,12 +21,17 @@ rate = microos.Service("rate")
 
 
 @rate.rpc
-def quote() -> float:
-    return 1.1
+def quote(divisor: int = 1) -> float:
+    return 1.1 / divisor
 
 
 class Provider(Processes):
     cluster = "us"
+
+
+def token_of(node: blocking.Node) -> str:
+    node.auth.accounts.create("ann", secret="correct horse", scopes=["microos:admin"])
+    return node.auth.issue("ann", "correct horse", ttl=3600).access_token
 
 
 def test_the_map_shows_a_peering_until_and_after_it_fails(tmp_path: Path) -> None:
@@ -46,7 +51,7 @@ def test_the_map_shows_a_peering_until_and_after_it_fails(tmp_path: Path) -> Non
         eu.form(1, "--http", address)
         us.form(1, "--http", provider_address)
         with (
-            blocking.open(rate, settings=local(cluster="us", **options), seeds=us.seeds),
+            blocking.open(rate, settings=local(cluster="us", **options), seeds=us.seeds) as rates,
             blocking.open(
                 settings=local(cluster=CLUSTER, name="shop", **options), seeds=eu.seeds
             ) as shop,
@@ -55,15 +60,26 @@ def test_the_map_shows_a_peering_until_and_after_it_fails(tmp_path: Path) -> Non
             urls = [f"http://{provider_address}"]
             eu.all[0].ask("peering.add", name="us", urls=urls, credential=credential, **shared)
             persistently(lambda: shop.call(quote), "a call to the other cluster")
-            shop.auth.accounts.create("ann", secret="correct horse", scopes=["microos:admin"])
-            token = shop.auth.issue("ann", "correct horse", ttl=3600).access_token
+            us.all[0].ask("peering.export", name="asia", services=["rate"])
 
-            with opened(browser, f"http://{address}/#token={token}") as page:
+            with opened(browser, f"http://{provider_address}/#token={token_of(rates)}") as page:
+                for importer in ("peering eu", "peering asia"):
+                    expect(page.locator(".map a", has_text=importer)).to_contain_text("importer")
+                # Once the call has been counted, it is the importer's, and not the relaying node's.
+                expect(page.locator(".map text.lab")).to_have_count(1)
+                expect(page.locator(".map a")).to_have_count(4)  # They and rate, and the topic.
+
+            with opened(browser, f"http://{address}/#token={token_of(shop)}") as page:
                 box = page.locator(".map a", has_text="peering us")
                 expect(box).to_contain_text(re.compile(r"connected\s*[\d.]+ ms, lag 0 s"))
                 expect(page.locator(".map path.e")).to_have_count(2)  # shop → rate → us
                 show(page, "services/rate")
-                expect(page.get_by_role("row", name="cluster us, via")).to_be_visible()
+                instance = page.get_by_role("row", name="cluster us, via")
+                expect(instance.get_by_role("img", name="alive")).to_be_visible()
+                for _ in range(5):
+                    with pytest.raises(microos.RemoteError):
+                        shop.call(quote, 0)
+                expect(instance.get_by_role("img", name="warning")).to_be_visible()
 
                 us.all[0].kill()
                 show(page, "overview")
