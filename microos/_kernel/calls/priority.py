@@ -270,7 +270,8 @@ class _Backlog:
             # spike, no later call would be undisturbed, and the other clusters would keep that
             # queue full. So drift back to the best that we have seen. That only raises the estimate
             # if they have too few calls running to be the cause.
-            if self.usual > self._lowest or 2 * self._others < len(self.running):
+            are_few = 2 * self._others < len(self.running)
+            if self.usual > self._lowest or are_few:
                 self.usual += weight / 4 * (self._lowest - self.usual)
 
     @property
