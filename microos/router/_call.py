@@ -54,7 +54,7 @@ from microos.router._selection import OWN_CLUSTER, InstanceSelector, confined_to
 from microos.router._service import NO_NODES, RoutedService
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
-from microos.rpc.messages import JSON, REPEATABLE, SAGA, ResponseFrame
+from microos.rpc.messages import FOR_PEERING, JSON, REPEATABLE, SAGA, ResponseFrame
 from microos.rpc.metadata import Metadata
 
 MARGIN_MIN = 0.002
@@ -82,6 +82,16 @@ class DispatchContext(msgspec.Struct, frozen=True):
     durations: SpanDurations
     tags: SplitTags
     is_in_saga: Callable[[], bool]
+
+
+class _DurationsFor(msgspec.Struct, frozen=True):
+    """Lets the call history show another cluster as a call's source, instead of this process."""
+
+    account: str
+    durations: SpanDurations
+
+    def add(self, name: str, error: BaseException | None, duration: float) -> None:
+        self.durations.add((name, self.account), error, duration)
 
 
 class UndecodedResult(msgspec.Struct):
@@ -177,8 +187,9 @@ class CallDispatcher:
         if endpoint is None or not endpoint.service.was_known:
             endpoint = await self._look_up_in_node(name)
         flags = contract.flags
-        handler = current_deadline.get()
-        if shared.is_in_saga() or (handler is not None and handler.is_in_saga):
+        if (handler := current_deadline.get()) is not None:
+            flags |= handler.inherited_flags
+        if shared.is_in_saga():
             flags |= SAGA
         fallback = shared.timeout if streams is None else inf
         usual_timeout = contract.timeout or endpoint.default_timeout(selector, fallback)
@@ -240,7 +251,13 @@ class CallDispatcher:
         return result.decode(contract)
 
     async def call_for_peering(
-        self, contract: EncodedContract, body: bytes, timeout: float, metadata: dict[str, str]
+        self,
+        contract: EncodedContract,
+        body: bytes,
+        timeout: float,
+        metadata: dict[str, str],
+        key: str | None,
+        account: str,
     ) -> tuple[bytes, Mapping[str, str]]:
         """Make another cluster's call. See `Routing.call_for_peering`."""
         now = self._scheduler.now()
@@ -248,17 +265,19 @@ class CallDispatcher:
         name = contract.name
         endpoint = shared.look_up(name)
         service = endpoint.service.name
-        span = shared.recorder.span("call", name, durations=shared.durations)
+        durations = _DurationsFor(account, shared.durations)
+        span = shared.recorder.span("call", name, durations=durations)
         token = self._access.token_for(service)
         call = OutgoingCall(
-            contract, service, name, (), now + timeout, span, None, token, contract.flags, metadata
+            contract, service, name, (), now + timeout, span, key, token, contract.flags, metadata
         )
         call._selector = OWN_CLUSTER
         call._is_peering = True
         # The other cluster may have sent a repeatable call elsewhere too, so it may have run.
         call._was_hedged = bool(contract.idempotent)
-        # It has also chosen the deadline, and mustn't be able to open our circuits with that.
-        call._fair_timeout = endpoint.fair_timeout(is_imposed=True)
+        # It has also chosen the deadline and the input, so its timeouts never open our circuits.
+        # Outlier detection still finds an instance that hangs.
+        call._fair_timeout = inf
 
         endpoint.calls += 1
         endpoint.in_progress += 1
@@ -706,6 +725,10 @@ def _record_failure(
     with shared_state.lock:
         if _may_be_senders_fault(streams, error):
             attempt.excuse(now)
+        elif call._flags & FOR_PEERING and is_overload(error) and not attempt.instance.cluster:
+            # The instance may well have room for our own calls. If they avoided it, they could even
+            # fail over to the very cluster that is overloaded.
+            attempt.excuse(now, error)
         elif call._was_hurried(attempt.since, error, now):
             if streams is not None and streams.have_started:
                 attempt.excuse(now)

@@ -86,6 +86,15 @@ def affinity_of(key: str | None, selector: InstanceSelector | None) -> str | Non
     return key
 
 
+def not_offered(endpoint: str, cluster: str) -> str:
+    """Return why another cluster takes no calls to an endpoint of an exported service."""
+    service, _, function = endpoint.rpartition(".")
+    return (
+        f"service {service!r} offers no endpoint {function!r} in {cluster}; check the name, and "
+        "note that an endpoint isn't offered if it requires a scope, has a stream or is internal"
+    )
+
+
 def _suggestion(name: str, names: Collection[str]) -> str:
     """Return a "did you mean …?" hint for the closest match, or an empty string."""
     if len(names) > SUGGESTION_CANDIDATES_MAX:
@@ -237,6 +246,7 @@ class RoutedEndpoint:
     def _is_announced_by(self, instance: Instance) -> bool:
         # A peering that is down may not know its endpoints. Its calls must learn that it is down.
         is_unknown = bool(instance.cluster) and not instance.endpoints
+        is_unknown = is_unknown and instance.health == "critical"
         return is_unknown or self.function in instance.endpoints
 
     def _may_serve(self, instance: Instance) -> bool:
@@ -246,7 +256,8 @@ class RoutedEndpoint:
         no last resort, because its address may belong to a stranger by now.
         """
         if instance.cluster:
-            return self.function != "*"  # Only calls cross between clusters, not HTTP requests.
+            # Only calls cross between clusters, not HTTP requests, and only to what is offered.
+            return self.function != "*" and self._is_announced_by(instance)
         return not instance.is_registered or (self.function == "*" and instance.health == "passing")
 
     def sync(self, removed: Sequence[str]) -> None:
@@ -730,7 +741,7 @@ class RoutedEndpoint:
         """Return whether it is the selector's fault if a call has no instance."""
         if selector.cluster == "":
             return "" in self.service.by_cluster(self.candidates)
-        return bool(self.candidates if selector.cluster else self.default_candidates)
+        return bool(self.service.instances if selector.cluster else self.default_candidates)
 
     def _selector_or_fallback(
         self,
@@ -822,8 +833,12 @@ class RoutedEndpoint:
         others = [each for each in candidates if unhealthy.get(each.node_id) != "warning"]
         return others or candidates
 
-    def _no_instance_error(self) -> NoMemberError:
+    def _no_instance_error(self) -> MicroosError:
         rule = self.service.import_rule
+        is_only_imported = rule.home != "" and self.function != "*"
+        clusters = [rule.home] if rule.home else rule.failover
+        if is_only_imported and (error := self._not_offered_error(clusters)):
+            return error
         has_own = any(not each.cluster for each in self.service.instances.values())
         if rule.providers and not (rule.home or has_own):
             return rule.no_instance_error(self.service.name)
@@ -874,7 +889,17 @@ class RoutedEndpoint:
         candidates = self.candidates if selector.cluster else self.default_candidates
         return tuple(each for each in candidates if selector.includes(instances[each.node_id]))
 
-    def _no_match_error(self, selector: InstanceSelector) -> NoMemberError:
+    def _not_offered_error(self, clusters: Collection[str]) -> RejectedError | None:
+        """Return an error if one of these clusters has the service, but not this endpoint."""
+        for each in self.service.instances.values():
+            if each.cluster and each.cluster in clusters and not self._is_announced_by(each):
+                message = not_offered(self.name, f"cluster {each.cluster!r}")
+                return RejectedError(message, reason="unknown_endpoint")
+        return None
+
+    def _no_match_error(self, selector: InstanceSelector) -> MicroosError:
+        if selector.cluster and (error := self._not_offered_error([selector.cluster])):
+            return error
         if selector.is_binding:
             return NoMemberError(
                 f"{self.name!r} is only served by instances that have no share of the traffic; "

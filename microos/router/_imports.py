@@ -45,7 +45,7 @@ class ImportRule(NamedTuple):
                 f"has moved to {providers} for good, run `microos forget service {service}`"
             )
         if self.failover:
-            why = "only fails over if it has no user, is no part of a saga, and can't have started"
+            why = "only fails over if it has no user or scope, isn't a saga's and hasn't started"
         else:
             why = f"only fails over after `microos peering add --failover {service}`"
         return NoMemberError(

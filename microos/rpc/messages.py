@@ -118,11 +118,23 @@ CONSOLE = 64
 REPEATABLE = 128
 """Marks a request that may run elsewhere too. An endpoint that isn't idempotent declines it."""
 
-SAGA = 256
-"""Marks a call that a saga has caused. Neither it nor its handler's own calls may fail over."""
-
-DEPTH_SHIFT = 9
+DEPTH_SHIFT = 8
 """The bit offset within the flags at which the call's nesting depth is stored (`lanes.py`)."""
+
+DEPTH_BITS = 0xFF << DEPTH_SHIFT
+
+FOR_PEERING = 1 << 16
+"""Marks another cluster's call, which yields to our own."""
+
+SAGA = 1 << 17
+"""Marks a saga's call, which mustn't fail over to another cluster."""
+
+INHERITED = FOR_PEERING | SAGA
+"""The flags that a handler's own calls get too.
+
+Otherwise, another cluster could overload what we haven't exported, and a step could fail over by
+way of a second service.
+"""
 
 DRAINING = 1
 """The bit in `LoadReport.flags` that is set while the callee rejects new calls."""

@@ -51,7 +51,14 @@ from microos._base.exceptions import (
     origin_of,
     unwrap_group,
 )
-from microos._base.security.access import LEEWAY, Authorizer, Identity, TokenRecipient
+from microos._base.security.access import (
+    LEEWAY,
+    PEERING_CALLER,
+    PEERING_TOKEN_PREFIX,
+    Authorizer,
+    Identity,
+    TokenRecipient,
+)
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event
 from microos._base.telemetry.span_recorder import current_span
@@ -75,7 +82,14 @@ from microos.monitor._checks import BoundCheck, HealthCheck
 from microos.router._error_classes import capture, has_application_errors, is_application_error
 from microos.router._middleware import compose
 from microos.router._retry import TRANSIENT
-from microos.rpc.messages import COMMAND, JSON, REPEATABLE, SAGA, STREAMS, HandlerResponse
+from microos.rpc.messages import (
+    COMMAND,
+    INHERITED,
+    JSON,
+    REPEATABLE,
+    STREAMS,
+    HandlerResponse,
+)
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
 from microos.service._service import Service, task_context_of
@@ -154,7 +168,7 @@ class HandlerCall(msgspec.Struct):
     metadata: Metadata
     """The metadata that the caller sent. Its keys are case-insensitive."""
     caller: str
-    """The name of the calling service, taken from the connection."""
+    """The name of the calling service, taken from the connection, or else `peering NAME`."""
     deadline: float
     """The time at which the call times out, in seconds on this node's monotonic clock."""
 
@@ -391,6 +405,11 @@ class _EndpointServer:
         reply_metadata: dict[str, str] = {}
         calling_service = incoming.source
         calling_node = incoming.caller
+        if identity is not None and token.startswith(PEERING_TOKEN_PREFIX):
+            # The account has served to authorize the call, and the application never sees it. All
+            # visitors of the other cluster would otherwise be one user, who is logged in.
+            calling_service = PEERING_CALLER + identity.name
+            identity = None
         call = Call(
             calling_service,
             incoming.deadline,
@@ -403,8 +422,8 @@ class _EndpointServer:
         )
 
         # Run the handler in the cheapest way that this endpoint allows.
-        is_in_saga = bool(incoming.flags & SAGA)
-        context = call_context(self._initial_node, call, self._scheduler.now, is_in_saga)
+        inherited = incoming.flags & INHERITED
+        context = call_context(self._initial_node, call, self._scheduler.now, inherited)
         with context, self._sentry_scope():
             try:
                 if self._has_streams or incoming.flags & STREAMS:
@@ -522,7 +541,7 @@ class _EndpointServer:
             await limiter.admit(key, incoming)
             return decoded
         assert self._endpoint.limit is not None
-        if self._endpoint.limit.key == BY_SERVICE:
+        if self._endpoint.limit.key == BY_SERVICE or call.caller.startswith(PEERING_CALLER):
             key = call.caller
         else:
             # The limit is by account, and all anonymous callers share one allowance.
@@ -631,8 +650,8 @@ class _EndpointServer:
             arguments = call.arguments
 
         outer = current_deadline.get()
-        is_in_saga = outer is not None and outer.is_in_saga
-        with call_context(self._runner.node, current, self._scheduler.now, is_in_saga):
+        inherited = 0 if outer is None else outer.inherited_flags
+        with call_context(self._runner.node, current, self._scheduler.now, inherited):
             return await call._run(*arguments)
 
     def _keyword_values(self, call: HandlerCall) -> list[Any]:
