@@ -183,11 +183,20 @@ class HandlerSupervisor:
 
         result: HandlerResult | None = None  # It stays None if the handler is cancelled.
         try:
-            if turn is not None and not (turn.has_started or await turn.wait(call.deadline)):
-                if admission is not None:
-                    admission.discard()
-                self.count_shed(call.endpoint)
-                raise turn.rejection()
+            if turn is not None and not turn.has_started:
+                # Load reports must leave out the wait. Our own calls don't share it, and would all
+                # go to the instance with the shortest line, however long its real queue is.
+                self._running[service] -= 1
+                try:
+                    has_room = await turn.wait(call.deadline)
+                finally:
+                    self._running[service] += 1
+                if not has_room:
+                    if admission is not None:
+                        admission.discard()
+                    self.count_shed(call.endpoint)
+                    raise turn.rejection()
+                started = self._scheduler.now()
             streams = self._streams.of_handler(peer, call.id) if has_streams else None
             # A call normally comes from the peer's service, but an admin command comes from no
             # service.
