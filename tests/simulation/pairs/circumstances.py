@@ -152,7 +152,7 @@ async def policy(world: World) -> None:
     await eu.restart_in_turn(lambda each: each.has_shop and each.settings.update(auth=account))
 
     rules = eu.any_member().auth.policy
-    for resource in ("payment.*", "cart.*", "event.read/*"):
+    for resource in ("payment.*", "pricing.*", "cart.*", "event.read/*"):
         await rules.allow(resource)
     await rules.allow("orders.*", scope="customer")
     for resource in ("kv.*/*", "db.*/*", "lock.*/*", "event.*/*", "config.*/*", "task.*/*"):
