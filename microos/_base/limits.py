@@ -511,7 +511,7 @@ PEERING_KEY_LENGTH = 1024
 """The characters in the affinity key of a call to another cluster."""
 
 PEERING_WAITING_MAX = 256
-"""The calls of other clusters that wait for room at one endpoint of an instance."""
+"""The calls of other clusters that wait for room in one process."""
 
 PEERING_BYTES_MAX = 128 * MIB
 """Their combined size, including those that are still arriving; also that of unsent responses."""

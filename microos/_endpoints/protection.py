@@ -42,7 +42,7 @@ BY_SERVICE = "@service"
 """The rate limit keys that identify the caller. No parameter can have such a name."""
 
 OTHER_CLUSTERS = "@peering"
-"""The key under which a limit without a key counts the calls of other clusters."""
+"""Paired with a key, this is the key under which the calls of other clusters are counted."""
 
 EVICTION_LOG_INTERVAL = 60.0
 
@@ -172,6 +172,8 @@ class RateLimiter:
 
     async def admit(self, key: object, call: IncomingCall) -> None:
         """Return when a call with this key may start. See `reserve` for the error."""
+        if call.flags & FOR_PEERING:
+            key = (OTHER_CLUSTERS, key)
         start_at = self.reserve(self._clock.now(), call.deadline, key)
         if start_at is not None:
             if call.admission is not None:
@@ -183,7 +185,7 @@ class RateLimiter:
         """Wrap a handler so that calls above an unkeyed limit are rejected or delayed."""
 
         async def limited(call: IncomingCall) -> bytes | HandlerResponse:
-            await self.admit(OTHER_CLUSTERS if call.flags & FOR_PEERING else None, call)
+            await self.admit(None, call)
             return await handler(call)
 
         return limited
@@ -223,8 +225,8 @@ class RateLimiter:
         self._due[key] = due + interval
         # Other clusters only get what our own callers leave of the rate. So our calls count against
         # their allowance too, whereas theirs never keep one of ours out.
-        if key is None and OTHER_CLUSTERS in self._due:
-            self._due[OTHER_CLUSTERS] = max(self._due[OTHER_CLUSTERS], now) + interval
+        if (theirs := (OTHER_CLUSTERS, key)) in self._due:
+            self._due[theirs] = max(self._due[theirs], now) + interval
         return start_at
 
     def _rejection(self, wait: float) -> OverloadedError:

@@ -54,7 +54,7 @@ from microos.router._selection import OWN_CLUSTER, InstanceSelector, confined_to
 from microos.router._service import NO_NODES, RoutedService
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
-from microos.rpc.messages import FOR_PEERING, JSON, REPEATABLE, SAGA, ResponseFrame
+from microos.rpc.messages import FOR_PEERING, INHERITED, JSON, REPEATABLE, SAGA, ResponseFrame
 from microos.rpc.metadata import Metadata
 
 MARGIN_MIN = 0.002
@@ -210,12 +210,14 @@ class CallDispatcher:
         call._selector = selector
         call._streams = streams
         user = current_identity()
-        call._may_fail_over = not flags & SAGA and (user is None or user.is_service)
+        call._may_fail_over = not flags & INHERITED and (user is None or user.is_service)
         # Someone else has chosen the deadline if an inherited one leaves less than half of our
         # timeout, or if the call is in JSON, which means that it comes from a gateway's client.
         is_imposed = deadline < now + timeout / 2 or bool(flags & JSON)
         # However slow an endpoint has become, missing its usual timeout always counts.
         call._fair_timeout = min(endpoint.fair_timeout(is_imposed=is_imposed), usual_timeout / 2)
+        if flags & FOR_PEERING:
+            call._fair_timeout = inf  # Another cluster has chosen the input (`call_for_peering`).
 
         # From here on, the call counts in the statistics, and its span must end whatever happens.
         endpoint.calls += 1

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 
 import trio
@@ -16,7 +15,7 @@ from microos._base.task_pool import JobRunner
 from microos._kernel.calls.call_streams import CallStreams
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._kernel.calls.peer import FROM_HANDLER, CallPeer
-from microos._kernel.calls.priority import CallPriority, Turn
+from microos._kernel.calls.priority import CallPriority, Turn, no_room
 from microos._kernel.calls.streams import ItemSender
 from microos._kernel.execution.handle import call_depth
 from microos._kernel.execution.portal.threads import after_abandoned
@@ -115,7 +114,7 @@ class HandlerSupervisor:
             admission = shedder.admit(now, budget, call.waited)
             if admission is None:
                 if is_own:
-                    self._priority.shed_own(endpoint, now)
+                    self._priority.shed_own()
                 self.count_shed(endpoint)
                 load = LoadReport(in_flight=shedder.running, service_us=0)
                 peer.connection.fail(call.id, shedder.rejection(), load)
@@ -124,10 +123,10 @@ class HandlerSupervisor:
         turn = None
         if endpoint in self.prioritized:
             if is_own:
-                turn = self._priority.start_own(endpoint, scheduler, now, budget, call.waited)
+                turn = self._priority.start_own(scheduler, now, budget, call.waited)
             else:
                 depth = call.flags & DEPTH_BITS
-                turn = self._priority.start_other(endpoint, scheduler, now, call.waited, depth)
+                turn = self._priority.start_other(scheduler, now, call.waited, depth)
 
         peer.scopes[call.id] = None
         if call.flags & STREAMS:
@@ -173,7 +172,7 @@ class HandlerSupervisor:
             if admission is not None:
                 admission.end(started, is_finished=False)
             if turn is not None:
-                turn.end(is_finished=False)
+                turn.end()
             return
 
         service = call.endpoint.rpartition(".")[0]
@@ -195,7 +194,7 @@ class HandlerSupervisor:
                     if admission is not None:
                         admission.discard()
                     self.count_shed(call.endpoint)
-                    raise turn.rejection()
+                    raise no_room(call.endpoint)
                 started = self._scheduler.now()
             streams = self._streams.of_handler(peer, call.id) if has_streams else None
             # A call normally comes from the peer's service, but an admin command comes from no
@@ -226,9 +225,9 @@ class HandlerSupervisor:
             if admission is not None:
                 admission.end(self._scheduler.now(), result is not None)
             if turn is not None and result is not None:
-                turn.end(is_finished=True)
+                turn.end()
             elif turn is not None:  # A `def` handler keeps running after it has been cancelled.
-                after_abandoned(partial(turn.end, is_finished=False))
+                after_abandoned(turn.end)
             if has_streams:
                 peer.streams.pop((FROM_HANDLER, call.id), None)
                 peer.readers.pop(call.id, None)
