@@ -507,14 +507,14 @@ PEERING_CALLS_MAX = 256
 PEERING_REQUESTS_MAX = 1024
 """The requests that one node serves at a time for another cluster."""
 
+PEERING_BYTES_MAX = 128 * MIB
+"""Their combined size, including those that are still arriving; also that of unsent responses."""
+
 PEERING_KEY_LENGTH = 1024
 """The characters in the affinity key of a call to another cluster."""
 
 PEERING_WAITING_MAX = 256
 """The calls of other clusters that wait for room at one endpoint of an instance."""
-
-PEERING_BYTES_MAX = 128 * MIB
-"""Their combined size, including those that are still arriving; also that of unsent responses."""
 
 
 # Authentication and authorization.

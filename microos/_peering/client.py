@@ -345,7 +345,7 @@ class CallClient(RemoteCluster):
         except HttpConnectError as error:
             raise UnavailableError(f"cluster {name!r}: {error}", reason="connection_lost") from None
         await self.post(connection, SOCKET, b"", CATALOG_TIMEOUT, CATALOG_MAX)
-        super().close()
+        super().close()  # Drop the connection that this request has left idle.
         outcome = "got no valid response"
         if websocket is not None and websocket.status != HTTPStatus.SWITCHING_PROTOCOLS:
             outcome = f"got status {websocket.status}"

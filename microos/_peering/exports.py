@@ -234,7 +234,8 @@ class Exports:
 
     async def _read_events(self, peer: Identity, request: EventsRequest) -> EventBatch:
         """Return the next events to export, and the reasons for the topics that have to wait."""
-        # Deny the whole request. If we skipped the topic, the offset would pass its events.
+        # Deny the whole request. If we skipped the topic, the offset would pass its events. The
+        # importer then asks which topics are refused (`waiting`), and goes on without those.
         for pattern in request.topics:
             if not self._is_topic_exported(peer, pattern):
                 raise UnauthorizedError(f"topic {pattern!r} is refused: {self._why_not_exported()}")
@@ -244,6 +245,7 @@ class Exports:
         after = request.after.position if request.after.cluster_id == cluster_id else 0
 
         store = self._events.store
+        # A restore changes what positions mean, so one batch mustn't have events from both logs.
         before = await store.search(EventFilter(), limit=0)
         events, position, has_gap = await self._scan(request, after)
         # A node that is cut off from its cluster would claim forever that nothing has happened.

@@ -4,7 +4,7 @@
 read for those that are furthest behind, and only up to the next offset. They therefore merge again,
 and are normally all copied by one request, in the log's order.
 
-Patterns may overlap, so an event counts as copied if *any* pattern that matches it has passed it,
+Patterns may overlap, so an event counts as copied if any pattern that matches it has passed it,
 even one that is no longer imported. The exception is a topic that has an offset under its own name,
 for which only that one counts. That is how a single topic of `order.*` stays behind.
 

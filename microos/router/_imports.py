@@ -47,7 +47,7 @@ class ImportRule(NamedTuple):
         if self.failover:
             why = "only fails over if it has no user or scope, isn't a saga's and hasn't started"
         else:
-            why = f"only fails over after `microos peering add --failover {service}`"
+            why = f"only fails over once you add `--failover {service}` to your `peering add`"
         return NoMemberError(
             f"{problem}; to choose a cluster, pass cluster={self.providers[0]!r}, because a call "
             f"{why}",

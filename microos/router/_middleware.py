@@ -162,7 +162,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
     _latest_attempt: Any = None
     """The latest `RoutedAttempt`."""
     _is_peering: bool = False
-    """Whether the call comes from another cluster."""
+    """Whether the call comes from another cluster. `FOR_PEERING` marks its handler's calls too."""
     _may_fail_over: bool = False
     """False for a user's call, whose identity wouldn't cross, and for a saga's, whose compensation
     would run in a cluster that has never seen the step.

@@ -282,7 +282,7 @@ class _Backlog:
         growth = min((self.usual + self._accepted_delay) / self._latency, GROWTH_MAX)
         # The backlog leaves out our own calls to other endpoints. If those are piling up, a limit
         # that fell only in proportion would lag behind them.
-        growth = min(growth, growth**3)
+        growth = min(growth, growth**3)  # The cube only applies below 1, where the limit falls.
         if self._has_queue:
             self._queued_at = now
         # A handler that needs much of its budget leaves so little to spare that a small backlog
