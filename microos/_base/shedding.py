@@ -257,6 +257,11 @@ class LoadShedder:
         return Admission(self, now, budget, 0.0, self.running, self._generation)
 
     @property
+    def usual_latency(self) -> float:
+        """The mean seconds that a request takes without a queue, or 0 until that is known."""
+        return self._usual
+
+    @property
     def is_usually_quick(self) -> bool:
         """Whether the usual latency is known, and well within the budget."""
         return 0 < self._usual < SLOW_SHARE * self._budget

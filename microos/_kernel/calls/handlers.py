@@ -123,10 +123,13 @@ class HandlerSupervisor:
         turn = None
         if endpoint in self.prioritized:
             if is_own:
-                turn = self._priority.start_own(scheduler, now, budget, call.waited)
+                usual = 0.0 if shedder is None else shedder.usual_latency
+                turn = self._priority.start_own(
+                    endpoint, scheduler, now, budget, call.waited, usual
+                )
             else:
                 depth = call.flags & DEPTH_BITS
-                turn = self._priority.start_other(scheduler, now, call.waited, depth)
+                turn = self._priority.start_other(endpoint, scheduler, now, call.waited, depth)
 
         peer.scopes[call.id] = None
         if call.flags & STREAMS:
@@ -225,7 +228,7 @@ class HandlerSupervisor:
             if admission is not None:
                 admission.end(self._scheduler.now(), result is not None)
             if turn is not None and result is not None:
-                turn.end()
+                turn.end(is_finished=True)
             elif turn is not None:  # A `def` handler keeps running after it has been cancelled.
                 after_abandoned(turn.end)
             if has_streams:

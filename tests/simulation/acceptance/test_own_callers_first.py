@@ -16,7 +16,7 @@ from microos import testing
 
 pytestmark = pytest.mark.sim
 
-SECONDS = 20
+PARTS = 10
 
 
 @dataclass(frozen=True)
@@ -31,6 +31,10 @@ class Shape:
     duration: Callable[[random.Random], float] = lambda chance: 0.1
     own_timeout: float = 1.0
     imported_timeout: float = 1.0
+    imported_factor: float = 1.0
+    """How many times as long the importers' calls take."""
+    spike_at: float = 0.0
+    """The seconds by which the importers start after the provider's own callers."""
     own_endpoint: str = "work.do"
     imported_endpoint: str = "work.do"
     burst: int = 1
@@ -38,6 +42,7 @@ class Shape:
     instances: int = 1
     importers: int = 1
     shed_load: bool = True
+    seconds: int = 20
 
 
 SHAPES = {
@@ -53,12 +58,30 @@ SHAPES = {
     "varying handlers": Shape(duration=lambda chance: chance.expovariate(20), served_min=20),
     "cache": Shape(60, 300, 60, duration=lambda chance: 0.1 if chance.random() < 0.1 else 0.001),
     "another endpoint": Shape(imported_endpoint="work.report", imported_timeout=30),
+    "many endpoints": Shape(own_endpoint="work.part*", imported_endpoint="work.part*"),
+    "heavier calls": Shape(served_min=0.8, imported_factor=5, imported_timeout=5, spike_at=3),
     "through a handler": Shape(imported_endpoint="front.do", imported_timeout=30),
     "rate limit": Shape(5, 100, 20, own_endpoint="work.limited", imported_endpoint="work.limited"),
+    "rate limit by key": Shape(
+        5, 100, 20, own_endpoint="front.limit", imported_endpoint="front.limit"
+    ),
     # With a connection for each call, nothing queues. Calls are only lost until that is known.
     "room for all": Shape(5, 50, 40, 1000, lambda chance: 0.5),
     "room for bursts": Shape(5, 50, 45, 1000, burst=50),
-    "room despite noise": Shape(10, 50, 25, 1000, lambda chance: chance.uniform(0.1, 0.6)),
+    "room despite noise": Shape(10, 50, 35, 1000, lambda chance: chance.uniform(0.1, 0.6)),
+    "room despite slow calls": Shape(
+        1,
+        5,
+        4,
+        1000,
+        lambda chance: chance.uniform(0.2, 3),
+        own_timeout=5,
+        imported_timeout=5,
+        seconds=120,
+    ),
+    "room despite outliers": Shape(
+        1, 10, 9, 1000, lambda chance: 2 if chance.random() < 0.05 else 0.05, 5, 5
+    ),
     "only caller": Shape(0, 50, 50, 1000, lambda chance: 0.8, burst=200),
     "only caller, too busy": Shape(0, 100, served_min=17),
 }
@@ -70,15 +93,27 @@ def services(shape: Shape, chance: random.Random) -> tuple[microos.Service, micr
 
     @work.rpc
     async def do() -> None:
+        is_imported = microos.current_call().caller.startswith("peering")
         async with pools[microos.current_node().name]:
-            await trio.sleep(shape.duration(chance))
+            await trio.sleep(shape.duration(chance) * (shape.imported_factor if is_imported else 1))
 
-    @work.rpc
-    async def report() -> None:
-        await do()
+    for name in ("report", *[f"part{number}" for number in range(PARTS)]):
+
+        async def alias() -> None:
+            await do()
+
+        alias.__name__ = name
+        work.rpc(alias)
 
     @work.rpc(rate=30, burst=10)
     async def limited() -> None: ...
+
+    @work.rpc(rate=30, burst=10, rate_key="@service")
+    async def limited_by_key() -> None: ...
+
+    @front.rpc
+    async def limit() -> None:
+        await microos.current_node().call(limited_by_key)
 
     async def relay() -> None:
         await microos.current_node().call(do)
@@ -107,6 +142,8 @@ def test_importers_get_only_the_spare_capacity(name: str, seed: int) -> None:
 
         async def call(cluster: str, endpoint: str, timeout: float) -> None:
             node = chance.choice(world[cluster].nodes)
+            if endpoint.endswith("*"):
+                endpoint = endpoint.replace("*", str(chance.randrange(PARTS)))
             try:
                 await node.call(microos.remote(endpoint, returns=None), timeout=timeout)
                 outcomes[cluster][True] += 1
@@ -114,13 +151,14 @@ def test_importers_get_only_the_spare_capacity(name: str, seed: int) -> None:
                 outcomes[cluster][False] += 1
 
         async def load(rate: float, burst: int, *arguments: Any) -> None:
-            for _ in range(int(SECONDS * rate / burst)):
+            for _ in range(int(shape.seconds * rate / burst)):
                 for _ in range(burst):
                     nursery.start_soon(call, *arguments)
                 await trio.sleep(chance.expovariate(rate) if burst == 1 else burst / rate)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(load, shape.own_rate, 1, "us", shape.own_endpoint, shape.own_timeout)
+            await trio.sleep(shape.spike_at)
             for importer in importers:
                 arguments = importer, shape.imported_endpoint, shape.imported_timeout
                 nursery.start_soon(load, shape.imported_rate, shape.burst, *arguments)
@@ -129,31 +167,33 @@ def test_importers_get_only_the_spare_capacity(name: str, seed: int) -> None:
 
     assert outcomes["us"][False] <= 0.02 * outcomes["us"].total()
     served = [outcomes[importer][True] for importer in importers]
-    assert sum(served) >= shape.served_min * SECONDS
+    assert sum(served) >= shape.served_min * shape.seconds
     assert min(served) >= sum(served) / 4
 
 
 @pytest.mark.guarantee("peering", "Own callers first")
-def test_an_importer_cannot_open_the_providers_circuits(seed: int) -> None:
-    service = microos.Service("work")
+def test_an_importer_cannot_open_circuits_behind_an_exported_handler(seed: int) -> None:
+    front, work = microos.Service("front"), microos.Service("work")
 
-    @service.rpc
+    @work.rpc
     async def do(seconds: float) -> None:
         await trio.sleep(seconds)
 
-    @testing.clusters({"eu": (1,), "us": (1, service)}, seed=seed, backend="trio")
+    @front.rpc
+    async def relay(seconds: float) -> None:
+        await microos.current_node().call(do, seconds, timeout=1.0)
+
+    @testing.clusters({"eu": (1,), "us": (1, front, work)}, seed=seed, backend="trio")
     async def scenario(world: testing.Clusters) -> None:
-        await world.peer("eu", "us", services=["work"])
-        await world["us"][0].call(do, 0.0)
+        await world.peer("eu", "us", services=["front"])
 
         async def time_out() -> None:
             with pytest.raises(microos.MicroosError):
-                await world["eu"][0].call(do, 60.0, timeout=3.0)
+                await world["eu"][0].call(relay, 60.0)
 
-        for _ in range(3):
-            async with trio.open_nursery() as nursery:
-                for _ in range(20):
-                    nursery.start_soon(time_out)
-            await world["us"][0].call(do, 0.0)
+        async with trio.open_nursery() as nursery:
+            for _ in range(20):
+                nursery.start_soon(time_out)
+        await world["us"][0].call(relay, 0.0)
 
     scenario()
