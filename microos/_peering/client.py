@@ -26,6 +26,7 @@ from microos._kernel.net.http_client import HttpConnectError, HttpConnection, Ht
 from microos._peering.messages import (
     MEDIA_TYPE,
     PATH,
+    SILENCE_MAX,
     SOCKET,
     BodyPart,
     CancelRequest,
@@ -33,7 +34,7 @@ from microos._peering.messages import (
     GoAway,
     SocketPing,
 )
-from microos._peering.multiplexer import SILENCE_MAX, Multiplexer
+from microos._peering.multiplexer import Multiplexer
 from microos._peering.remote import CATALOG_MAX, CATALOG_TIMEOUT, CONNECT_TIMEOUT, RemoteCluster
 from microos._peering.state_machine import Peering
 from microos.errors import MicroosError, RemoteProtocolError, UnavailableError, UncertainError
@@ -206,7 +207,7 @@ class CallClient(RemoteCluster):
             self._socket.retire()
 
     async def send(self, socket: CallSocket, action: str, body: bytes, size_max: int) -> bytes:
-        """Like `post`, on the result of `socket`. The caller must set a timeout."""
+        """Like `post`, on the result of `ensure_socket`. The caller must set a timeout."""
         return self._body_of(await socket.request(action, body, size_max), socket.host)
 
     # Polling.
@@ -214,7 +215,7 @@ class CallClient(RemoteCluster):
     async def catalog(self) -> tuple[Catalog, float]:
         if not self._peering.services:
             return await super().catalog()
-        socket = await self.socket()
+        socket = await self.ensure_socket()
         try:
             return await self._poll(socket)
         except (UnavailableError, UncertainError):
@@ -273,14 +274,14 @@ class CallClient(RemoteCluster):
 
     # Opening a socket.
 
-    def open_socket(self) -> CallSocket | None:
+    def current_socket(self) -> CallSocket | None:
         """Return the socket for new calls, if there is one."""
         socket = self._socket
         return None if socket is None or socket.is_retired else socket
 
-    async def socket(self) -> CallSocket:
+    async def ensure_socket(self) -> CallSocket:
         """Return the socket for new calls, or raise `UnavailableError` if none can be opened."""
-        if (socket := self.open_socket()) is not None:
+        if (socket := self.current_socket()) is not None:
             return socket
         if (handshake := self._handshake) is None:
             # It gets a task of its own, because it must outlast a call with a short timeout.

@@ -23,8 +23,8 @@ from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
 from microos._peering.checks import IN_KAFKA
-from microos._peering.messages import EVENTS_WAIT, EventBatch, EventsRequest
-from microos._peering.offsets import TopicOffsets
+from microos._peering.messages import EVENTS_WAIT, SILENCE_MAX, EventBatch, EventsRequest
+from microos._peering.offsets import TopicOffsets, split_old_offset
 from microos._peering.remote import MESSAGE_LENGTH, RemoteCluster
 from microos._peering.state_machine import Peering
 from microos.errors import ConflictError, MicroosError, RemoteProtocolError, UnavailableError
@@ -34,9 +34,6 @@ from microos.event._parts import EventParts
 from microos.event._record import SPAN_HEADERS_AT, EventRecord, effective_id, is_redelivery
 from microos.event._topic import matches_any
 from microos.event._writer import check_foreign
-
-SILENCE_TIMEOUT = 30.0
-"""Seconds without a byte after which a request fails. A slow response may take any time."""
 
 BATCH_BYTES_MIN = 16 * limits.KIB
 BATCH_BYTES_MAX = 2 * limits.MIB
@@ -51,7 +48,7 @@ STANDBY_DELAY = 5.0
 OVERDUE = 3 * EVENTS_WAIT
 """Seconds without a response from which we can't assume that there are no new events."""
 
-LINGER = 0.05
+REQUEST_INTERVAL = 0.05
 """The minimum seconds between requests, so that each commit gathers several events."""
 
 LOSS_LOG_INTERVAL = 60.0
@@ -94,6 +91,8 @@ class EventCopier:
 
         self._source: tuple[str, Provenance] | None = None
         """The other cluster's ID and the provenance of its log, or None if we have to ask."""
+        self._expired = 0
+        """The position up to which that log has expired."""
         self._batch_bytes = 4 * BATCH_BYTES_MIN
         self._refused: dict[str, str] = {}
         """Why the other cluster refuses each of these topics and patterns."""
@@ -163,9 +162,9 @@ class EventCopier:
                 self._failure = ""
                 # The pace is ours, whatever the response claims. An honest cluster only sends an
                 # empty batch after `EVENTS_WAIT`, so waiting for as long costs us nothing.
-                next_at = started + (LINGER if has_copied else EVENTS_WAIT)
+                next_at = started + (REQUEST_INTERVAL if has_copied else EVENTS_WAIT)
                 if has_copied and not self._is_behind:
-                    next_at = self._clock.now() + LINGER
+                    next_at = self._clock.now() + REQUEST_INTERVAL
             self._log_problem()
             await self._clock.sleep_until(next_at)
 
@@ -204,14 +203,20 @@ class EventCopier:
             log_event(emit, "warning", "peering.copy_failing", peering=name, problem=problem)
         self._logged_problem = bool(problem)
 
-    def _offsets(self) -> TopicOffsets:
-        stored = self._log.state_machine.copy_offset(self._peering.name)
-        return TopicOffsets(stored, self._peering.topics, *self._source or ("", Provenance()))
+    async def _offsets(self) -> TopicOffsets:
+        found = self._log.state_machine.copy_offset(self._peering.name)
+        stored = split_old_offset(found, self._peering.topics)
+        if stored != found:
+            # This can't wait for the first batch. The other cluster may be down or still run 0.6,
+            # and a topic that an operator added meanwhile would get that offset too.
+            await self._commit(CopyEvents(self._peering.name, found, stored, ()))
+        cluster_id, provenance = self._source or ("", Provenance())
+        return TopicOffsets(stored, self._peering.topics, cluster_id, provenance, self._expired)
 
     async def _copy_batch(self) -> bool:
         """Fetch and commit the next events, and return whether there were any."""
         if self._source is None:
-            names = tuple(self._offsets().names())
+            names = tuple((await self._offsets()).names())
             await self._fetch(EventsRequest((), CopyOffset(), waiting=names))
         source = self._source
         room = self._log.state_machine.room
@@ -219,7 +224,7 @@ class EventCopier:
             topic: size for topic, size in self._over_quota.items() if size > room(topic)
         }
 
-        offsets = self._offsets()
+        offsets = await self._offsets()
         request = offsets.next_request(waiting=[*self._refused, *self._over_quota])
         request = replace(request, waiting=tuple(self._refused), size_max=self._batch_bytes)
         batch = await self._fetch(request)
@@ -229,6 +234,9 @@ class EventCopier:
             return False
 
         copies, end = self._copies_that_fit(batch, offsets)
+        is_waiting = bool(self._refused or self._over_quota)
+        is_behind = is_waiting or end < batch.end
+        has_lost_backlog = offsets.is_backlog_lost()
         # Each part advances the offsets. We commit even without events while a quota is used up,
         # because only a command makes the old copies expire.
         parts = list(in_batches(copies, lambda copy: (copy[1],))) or [[]]
@@ -236,14 +244,18 @@ class EventCopier:
             old = offsets.stored
             positions = [position for position, _ in part]
             offsets.advance(request, [*positions, end] if part is parts[-1] else positions)
-            if batch.has_gap and part is parts[0]:
+            if is_waiting:
+                offsets.note_backlog(self._refused, batch.end)
+            elif has_lost_backlog or (not is_behind and part is parts[-1]):
+                offsets.stored = replace(offsets.stored, backlog_end=None)
+            if (batch.has_gap or has_lost_backlog) and part is parts[0]:
                 offsets.stored = replace(offsets.stored, lost_at=self._clock.wall())
             if offsets.stored != old or self._over_quota:
                 records = tuple([record for _, record in part])
                 await self._commit(CopyEvents(self._peering.name, old, offsets.stored, records))
 
-        self._is_behind = end < batch.end or bool(self._refused or self._over_quota)
-        if not self._is_behind:
+        self._is_behind = is_behind
+        if not is_behind:
             self._complete_at = self._clock.now()
         return bool(copies)
 
@@ -255,6 +267,7 @@ class EventCopier:
             batch = _decode_batch(response)
             self._check(batch, request)
         self._source = batch.offset.cluster_id, batch.provenance
+        self._expired = batch.expired
         imported = self._peering.topics
         self._refused = {
             name: reason
@@ -272,13 +285,13 @@ class EventCopier:
     async def _post(self, request: bytes) -> bytes:
         connection = await self._remote.connect()
         scope = trio.CancelScope()
-        stop_timer = self._clock.call_at(self._clock.now() + SILENCE_TIMEOUT, scope.cancel)
+        stop_timer = self._clock.call_at(self._clock.now() + SILENCE_MAX, scope.cancel)
 
         def on_data() -> None:
             nonlocal stop_timer
             self._heard_at = self._clock.now()
             stop_timer()
-            stop_timer = self._clock.call_at(self._heard_at + SILENCE_TIMEOUT, scope.cancel)
+            stop_timer = self._clock.call_at(self._heard_at + SILENCE_MAX, scope.cancel)
 
         heard_at = self._heard_at
         try:
@@ -289,7 +302,7 @@ class EventCopier:
             if self._failure:  # If we can fetch but not commit, a standby has to take over.
                 self._heard_at = heard_at
         raise UnavailableError(
-            f"cluster {self._peering.name!r} has sent nothing for {SILENCE_TIMEOUT:g} s"
+            f"cluster {self._peering.name!r} has sent nothing for {SILENCE_MAX:g} s"
         )
 
     def _check(self, batch: EventBatch, request: EventsRequest) -> None:
@@ -299,7 +312,7 @@ class EventCopier:
             if not is_wanted or request.leaves_out(record.topic) or is_redelivery(record):
                 raise RemoteProtocolError(f"we didn't ask for this event on topic {record.topic!r}")
             check_foreign(record)
-        is_same_cluster = batch.offset.cluster_id == request.after.cluster_id
+        is_same_cluster = request.after.cluster_id in ("", batch.offset.cluster_id)
         after = request.after.position if is_same_cluster else 0
         positions = [after, *[position for position, _ in batch.events], batch.offset.position + 1]
         is_too_far = request.until is not None and batch.offset.position > request.until

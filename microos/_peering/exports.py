@@ -23,6 +23,7 @@ from microos._peering.checks import IN_KAFKA, check_exportable
 from microos._peering.failures import call_failure, public_failure
 from microos._peering.messages import (
     EVENTS_WAIT,
+    PROTOCOL,
     SOCKET,
     CallRequest,
     CallResult,
@@ -142,7 +143,7 @@ class Exports:
         cluster_id = self._kernel.local.cluster_id.hex()
         has_leader = self._kernel.log.has_leader
         has_kafka = bool(self._kernel.settings.event.backend)
-        return Catalog(cluster_id, services, tuple(topics), has_leader, has_kafka=has_kafka)
+        return Catalog(cluster_id, services, tuple(topics), has_leader, has_kafka, PROTOCOL)
 
     def _is_service_exported(self, peer: Identity, service: str) -> bool:
         return EXPORT_SERVICE + service in peer.scopes and self._may_export(services=[service])
@@ -242,7 +243,7 @@ class Exports:
         cluster_id = self._kernel.local.cluster_id.hex()
         if self._kernel.log.group is None or not cluster_id:
             raise NoQuorumError("this node hasn't joined its cluster")
-        after = request.after.position if request.after.cluster_id == cluster_id else 0
+        after = request.after.position if request.after.cluster_id in ("", cluster_id) else 0
 
         store = self._events.store
         # A restore changes what positions mean, so one batch mustn't have events from both logs.
@@ -268,7 +269,9 @@ class Exports:
         # A new reader, which names no cluster, hasn't missed what was gone before it came.
         has_gap = bool(request.after.cluster_id) and (has_gap or after < log.forgotten <= position)
         offset = CopyOffset(cluster_id, position)
-        return EventBatch(tuple(events), offset, log.position, has_gap, log.provenance, refused)
+        return EventBatch(
+            tuple(events), offset, log.position, has_gap, log.provenance, refused, log.expired
+        )
 
     async def _scan(
         self, request: EventsRequest, position: int

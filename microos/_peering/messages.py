@@ -29,6 +29,9 @@ from microos.event._record import EventRecord
 from microos.event._topic import matches_any
 from microos.rpc.messages import SPAN_BYTES, Count, Endpoint, Metadata
 
+PROTOCOL = 1
+"""Raise this when an importer has to tell that its provider is too old. 0.6 counts as 0."""
+
 PATH = "/api/v1/peering"
 SOCKET = "calls"
 MEDIA_TYPE = "application/x-microos-peering"
@@ -42,6 +45,12 @@ MESSAGE_MAX = 4 * PART_MAX
 
 EVENTS_WAIT = 1.0
 """Seconds for which a request for events waits for one. A server can't stop in the meantime."""
+
+SILENCE_MAX = 30.0
+"""Seconds without progress after which a connection is closed, with the requests that are on it.
+
+A dead socket gets no new calls much sooner. The old ones stay, because TCP survives short outages.
+"""
 
 _Name = Annotated[str, Meta(max_length=limits.TOPIC_LENGTH)]
 _Services = Annotated[tuple[_Name, ...], Meta(max_length=limits.ACCOUNT_ITEMS)]
@@ -104,8 +113,10 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
     """Likewise, the requested topic patterns."""
     has_leader: bool = True
     """If not, the node may be cut off from instances that other nodes can reach."""
-    has_kafka: bool | None = None
-    """Whether the cluster's topics are in Kafka, so that it can't export any. 0.6 doesn't say."""
+    has_kafka: bool = False
+    """Whether the cluster's topics are in Kafka, so that it can't export any."""
+    protocol: int = 0
+    """The provider's `PROTOCOL`."""
 
 
 class CallRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -130,6 +141,7 @@ class EventsRequest(msgspec.Struct, frozen=True, array_like=True):
     topics: _Topics
     """The topics and patterns to read. Without any, the response only describes the log."""
     after: CopyOffset
+    """A new reader names no cluster, and isn't told about the events that were gone before."""
     until: Position | None = None
     """The last position to read."""
     without: _Topics = ()
@@ -156,3 +168,5 @@ class EventBatch(msgspec.Struct, frozen=True, array_like=True):
     provenance: Provenance = Provenance()
     refused: Annotated[dict[_Name, str], Meta(max_length=2 * limits.PEERING_TOPICS_MAX)] = {}
     """Why topics or patterns can't be read. The batch ends before their first event."""
+    expired: Position = 0
+    """The position of the newest event that the log no longer retains, on any topic."""

@@ -39,12 +39,6 @@ WINDOW = limits.MIB
 LARGE_BODIES_MAX = 4
 """How many bodies may be partly sent. The others wait, which bounds the receiver's memory."""
 
-SILENCE_MAX = 30.0
-"""Seconds without progress after which either end closes a socket, with the calls that are on it.
-
-A dead socket gets no new calls much sooner. The old ones stay, because TCP survives short outages.
-"""
-
 _PART_OVERHEAD = 64
 """An upper bound on the bytes that a part takes beside its data."""
 

@@ -27,7 +27,15 @@ from microos.event._log.state_machine import CopyOffset, ReadPosition
 from microos.event._topic import matches_any, topic_matches
 
 EPOCHS_MAX = 8
-"""How many of its latest positions an offset keeps."""
+"""How many of its latest positions an offset keeps, and how many of those in today's log."""
+
+
+def split_old_offset(stored: CopyOffset, patterns: Sequence[str]) -> CopyOffset:
+    """Give the single offset of 0.6 to the imported patterns, so that later ones don't get it."""
+    if not stored.cluster_id:
+        return stored
+    read = (ReadPosition(stored.cluster_id, stored.position),)
+    return CopyOffset(lost_at=stored.lost_at, topics=dict.fromkeys(patterns, read) | stored.topics)
 
 
 class TopicOffsets:
@@ -35,16 +43,22 @@ class TopicOffsets:
 
     Args:
         patterns: What the peering imports.
-        cluster_id, provenance: These describe the other cluster's log.
+        cluster_id, provenance, expired: These describe the other cluster's log.
     """
 
     def __init__(
-        self, stored: CopyOffset, patterns: Sequence[str], cluster_id: str, provenance: Provenance
+        self,
+        stored: CopyOffset,
+        patterns: Sequence[str],
+        cluster_id: str,
+        provenance: Provenance,
+        expired: int,
     ) -> None:
         self.stored = stored
         self._patterns = patterns
         self._cluster_id = cluster_id
         self._provenance = provenance
+        self._expired = expired
 
     def names(self) -> list[str]:
         """Return the imported patterns, and those of their topics that have their own offsets."""
@@ -83,11 +97,11 @@ class TopicOffsets:
         offsets = dict(self.stored.topics)
         for name in request.without:
             if "*" not in name:  # Its pattern is about to move on without it.
-                offsets[name] = self._read_by(name)[-EPOCHS_MAX:]
+                offsets[name] = self._trimmed(self._read_by(name))
         last_by_epoch = {epoch_of(each): each for each in positions}
-        read = [ReadPosition(self.publisher_of(each), each) for each in last_by_epoch.values()]
+        read = [self._read_up_to(each) for each in last_by_epoch.values()]
         for name in request.topics:
-            offsets[name] = _furthest([*self._read_by(name), *read])[-EPOCHS_MAX:]
+            offsets[name] = self._trimmed(_furthest([*self._read_by(name), *read]))
         self.stored = replace(self.stored, topics=offsets)
 
         # A topic that has caught up with its pattern needs no offset of its own.
@@ -101,6 +115,24 @@ class TopicOffsets:
             for name in [each for each in offsets if each not in names][:surplus]:
                 del offsets[name]
 
+    def note_backlog(self, refused: Collection[str], end: int) -> None:
+        """Record what we need to notice if the events that are waiting disappear.
+
+        Args:
+            end: The position of the log's newest event.
+        """
+        # A pattern that is refused from the start would otherwise still be a new reader when it is
+        # allowed, and never learn what has expired in between.
+        unread = [each for each in self._patterns if each in refused and not self._read_by(each)]
+        offsets = self.stored.topics | dict.fromkeys(unread, (self._read_up_to(self._expired),))
+        backlog_end = self._read_up_to(end) if end else None
+        self.stored = replace(self.stored, topics=offsets, backlog_end=backlog_end)
+
+    def is_backlog_lost(self) -> bool:
+        """Return whether a rebuild or a restore has removed events that may have been waiting."""
+        end = self.stored.backlog_end
+        return end is not None and self._in_log(end) < end.position
+
     def publisher_of(self, position: int) -> str:
         """Return the ID of the cluster in which the event at a position was published."""
         restored = self._provenance.find(position)
@@ -110,21 +142,32 @@ class TopicOffsets:
             return restored.cluster_id
         # A backup of 0.6 doesn't name its cluster, so assume the first other one that we have read.
         known = [each.cluster_id for read in self.stored.topics.values() for each in read]
-        others = (each for each in (self.stored.cluster_id, *known) if each != self._cluster_id)
-        return next(filter(None, others), "")
+        return next((each for each in known if each not in ("", self._cluster_id)), "")
+
+    def _read_up_to(self, position: int) -> ReadPosition:
+        return ReadPosition(self.publisher_of(position), position)
 
     def _position_of(self, name: str) -> int:
         """Return the position in today's log up to which a topic or pattern has been copied."""
-        found = [0]
-        for read in self._read_by(name):
-            if read.cluster_id != self.publisher_of(read.position):
-                continue  # The same position means another event in this log.
-            if restored := self._provenance.find(read.position):
-                found.append(min(read.position, restored.last))
-            elif epoch_of(read.position) >= self._provenance.since:
-                found.append(read.position)
-            # Otherwise, a restore has undone that whole epoch.
-        return max(found)
+        # A new one starts behind what has expired. From 0, its first read might stop at an old
+        # offset within that range, and the second would report the rest of the range as lost.
+        return max(map(self._in_log, self._read_by(name)), default=self._expired)
+
+    def _in_log(self, read: ReadPosition) -> int:
+        """Return how much of an epoch that we have read is in today's log, or 0 if none of it."""
+        if read.cluster_id != self.publisher_of(read.position):
+            return 0  # The same position means another event in this log.
+        if restored := self._provenance.find(read.position):
+            return min(read.position, restored.last)
+        is_undone = epoch_of(read.position) < self._provenance.since  # By a restore.
+        return 0 if is_undone else read.position
+
+    def _trimmed(self, read: Sequence[ReadPosition]) -> tuple[ReadPosition, ...]:
+        # Each restore of the same backup adds an epoch. If those pushed out the backup's own
+        # position, the next restore would make us copy its events again.
+        in_log = [each for each in read if self._in_log(each)]
+        kept = {*read[-EPOCHS_MAX:], *in_log[-EPOCHS_MAX:]}
+        return tuple([each for each in read if each in kept])
 
     def _read_by(self, name: str) -> tuple[ReadPosition, ...]:
         if "*" not in name and name in self.stored.topics:
@@ -132,10 +175,8 @@ class TopicOffsets:
         return self._read_by_patterns(name)
 
     def _read_by_patterns(self, name: str) -> tuple[ReadPosition, ...]:
-        stored = self.stored
-        # 0.6 had a single offset, and didn't record for which topics.
-        read = [ReadPosition(stored.cluster_id, stored.position)] if stored.cluster_id else []
-        for pattern, positions in stored.topics.items():
+        read: list[ReadPosition] = []
+        for pattern, positions in self.stored.topics.items():
             if "*" in pattern and (pattern == name or topic_matches(pattern, name)):
                 read += positions
         return _furthest(read)

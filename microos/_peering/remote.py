@@ -18,7 +18,7 @@ from microos._kernel.net.http_client import (
 )
 from microos._kernel.runtime import Runtime
 from microos._peering.checks import IN_KAFKA
-from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, Catalog, CatalogRequest
+from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, PROTOCOL, Catalog, CatalogRequest
 from microos._peering.state_machine import Peering
 from microos.errors import (
     LimitError,
@@ -73,7 +73,7 @@ class RemoteCluster:
             request = self._catalog_request()
             body = await self.post(connection, "catalog", request, CATALOG_TIMEOUT, CATALOG_MAX)
             catalog = self._catalog_in(body)
-            if catalog.has_kafka is None:
+            if catalog.protocol < PROTOCOL:
                 raise UnavailableError(
                     f"cluster {self._peering.name!r} runs microos 0.6, which can't say where to "
                     "continue copying its events; upgrade that cluster"

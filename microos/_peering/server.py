@@ -19,13 +19,14 @@ from microos._kernel.kernel import Kernel
 from microos._peering.exports import Exports, rejection
 from microos._peering.messages import (
     PART_MAX,
+    SILENCE_MAX,
     SOCKET,
     BodyPart,
     CancelRequest,
     CatalogRequest,
     GoAway,
 )
-from microos._peering.multiplexer import SILENCE_MAX, Multiplexer
+from microos._peering.multiplexer import Multiplexer
 from microos.errors import (
     OverloadedError,
     RejectedError,
@@ -37,7 +38,7 @@ from microos.rpc.failure import error_to_frame
 
 CHECK_INTERVAL = 1.0
 
-LINGER = 2.0
+GO_AWAY_GRACE = 2.0
 """Seconds after `GoAway` in which we still take the calls that were on their way."""
 
 OUTDATED = rejection(
@@ -177,10 +178,11 @@ class _ServedSocket:
             nursery.start_soon(end_after, self._watch)
             await self.should_end.wait()
             self._multiplexer.signal(GoAway())
-            self._refuses_at = self._clock.now() + LINGER
+            self._refuses_at = self._clock.now() + GO_AWAY_GRACE
 
     async def _watch(self) -> None:
         """Return once the importer is gone, has stopped reading, or has outstayed its welcome."""
+        ran_at = self._clock.now()
         while True:
             await self._clock.sleep_until(self._clock.now() + CHECK_INTERVAL)
             now = self._clock.now()
@@ -191,6 +193,12 @@ class _ServedSocket:
                     return
                 self._moved_at = now
             if now >= min(self._heard_at, self._moved_at) + SILENCE_MAX:
+                return
+            # After `GoAway`, a large request may still be arriving, or a response leaving. They
+            # only get so long, or an importer that never finishes one could stay forever.
+            if self._running:
+                ran_at = now
+            if now >= max(self._refuses_at, ran_at) + SILENCE_MAX:
                 return
 
     async def _read(self, receive: Callable[[], Awaitable[bytes]], workers: TaskPool) -> None:

@@ -20,7 +20,7 @@ class PeeringStatus(msgspec.Struct, frozen=True):
     lag: float | None = None
     """The seconds for which events may have been waiting, or None if nobody copies any."""
     lost_at: float | None = None
-    """The Unix time at which events were last found to have expired before they were copied."""
+    """The Unix time at which events were last found to have been lost before they were copied."""
     age: float = 0.0
     """The seconds for which some member has been running the peering, or 0 if none responded."""
     failover: tuple[str, ...] = ()

@@ -76,6 +76,6 @@ def _problems(peering: PeeringStatus, snapshot: ClusterSnapshot) -> Iterator[tup
 
     if peering.lost_at and snapshot.time - peering.lost_at < DATA_LOSS_WINDOW:
         yield (
-            "may have lost events in the last day: some expired before it could read them",
+            "may have lost events in the last day: some were gone before it could read them",
             f"publish any lost events again, and lengthen the retention in cluster {name}",
         )

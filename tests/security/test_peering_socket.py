@@ -200,6 +200,41 @@ def test_a_socket_does_not_outlive_its_account_or_its_importer(seed: int) -> Non
     run(seed, attack)
 
 
+@pytest.mark.parametrize(
+    "unfinished",
+    [BodyPart(0, "call", 2, 0, b"x"), call(0, size=4 * limits.MIB)],
+    ids=["request", "response"],
+)
+def test_an_unfinished_transfer_does_not_keep_a_deleted_account_connected(
+    unfinished: BodyPart, seed: int
+) -> None:
+    async def attack(nodes: testing.Cluster, connect: Connect) -> None:
+        importer = connect()
+        await importer.send(unfinished)
+        await nodes.ask(0, "account.delete", name="eu")
+        with trio.fail_after(40), suppress(trio.BrokenResourceError):
+            while True:
+                await importer.read()
+                await importer.send(SocketPing())
+
+    run(seed, attack)
+
+
+def test_a_stop_lets_a_call_that_is_arriving_finish(seed: int) -> None:
+    async def attack(nodes: testing.Cluster, connect: Connect) -> None:
+        importer = connect()
+        body = call(0).data
+        await importer.send(BodyPart(0, "call", len(body), 0, body[:1]))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(nodes.stop, 0)
+            assert GoAway() in await importer.read()
+            await trio.sleep(4)
+            await importer.send(BodyPart(0, "call", len(body), 1, body[1:]))
+            assert await importer.statuses() == {0: 200}
+
+    run(seed, attack)
+
+
 def test_an_importer_that_ignores_a_stop_does_not_delay_it_for_long(seed: int) -> None:
     async def attack(nodes: testing.Cluster, connect: Connect) -> None:
         importer = connect()

@@ -218,7 +218,13 @@ class EventLog:
         end = self.state_machine.last
         if not limit:  # This is how `RemoteLog.end` asks for the end.
             state = self.state_machine
-            return EventPage((), end, provenance=state.provenance, forgotten=state.forgotten)
+            return EventPage(
+                (),
+                end,
+                expired=state.expired,
+                provenance=state.provenance,
+                forgotten=state.forgotten,
+            )
         results = _SearchResults(limit=limit, offset=offset)
         start = end + 1 if reverse else 0
         evicted = await self._scan(event_filter, start, results.take, reverse=reverse)

@@ -128,9 +128,11 @@ class CopyOffset(msgspec.Struct, frozen=True, array_like=True):
     position: Position = 0
     """This holds for all topics. Only 0.6 has stored it, but requests and responses use it too."""
     lost_at: float = 0.0
-    """The Unix time at which events were last found to have expired before they were copied."""
+    """The Unix time at which events were last found to have been lost before they were copied."""
     topics: dict[str, tuple[ReadPosition, ...]] = {}
     """The offset of each topic or pattern."""
+    backlog_end: ReadPosition | None = None
+    """How far the log went while a topic had to wait, until that topic has caught up."""
 
 
 class CopyEvents(msgspec.Struct, frozen=True, array_like=True, tag=5):

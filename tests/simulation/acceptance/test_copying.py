@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import shlex
 from collections import Counter
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -14,53 +13,22 @@ import pytest
 import trio
 
 import microos
-from microos import testing
 from microos.testing import Cluster, Clusters
+from tests.support.scenarios.copying import (
+    calls,
+    finding_of,
+    publish,
+    quote,
+    rate,
+    rebuild,
+    simulate,
+    status_of,
+    stored,
+)
 
 pytestmark = pytest.mark.sim
 
-rate = microos.Service("rate")
-calls: list[str] = []
-
-
-@rate.rpc
-async def quote(caller: str) -> int:
-    calls.append(caller)
-    return 1
-
-
-def simulate(
-    seed: int, layouts: Any = None, **options: Any
-) -> Callable[[Callable[[Clusters], Awaitable[None]]], None]:
-    """Return a decorator that runs a scenario at once."""
-    layouts = layouts or {"eu": (1,), "us": (1,)}
-    decorate = testing.clusters(layouts, seed=seed, backend="trio", **options)
-    return lambda scenario: decorate(scenario)()
-
-
-async def publish(cluster: Cluster, topic: str, *values: int) -> None:
-    for value in values:
-        await cluster[0].events.topic(topic, int).publish(value)
-
-
-async def stored(cluster: Cluster, pattern: str = "**") -> list[int]:
-    return [each.value for each in await cluster[0].events.search(pattern, limit=1000)]
-
-
-async def status_of(cluster: Cluster, **options: Any) -> dict[str, Any]:
-    (status,) = await cluster.ask(0, "peering.list", **options)
-    return dict(status)
-
-
-async def finding_of(cluster: Cluster) -> str:
-    (finding,) = [each for each in await cluster[0].monitor.findings() if each.check == "peering"]
-    return f"{finding.problem}; {finding.advice}"
-
-
-async def rebuild(cluster: Cluster) -> None:
-    cluster.crash(0)
-    cluster.restart(0, disk=False)
-    await cluster.ready()
+OPEN_POLICY = {"event.read/*": "", "event.write/*": ""}
 
 
 class Disasters:
@@ -156,13 +124,116 @@ def test_what_a_rebuilt_provider_has_let_expire_is_reported(seed: int) -> None:
         assert "may have lost events" in await finding_of(eu)
 
 
+def test_one_backup_can_be_restored_any_number_of_times(seed: int) -> None:
+    @simulate(seed)
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", topics=["order.*"])
+        await publish(us, "order.placed", 0)
+        await trio.sleep(3)
+        backup = await us[0].backup(events=True)
+        for number in range(1, 20):
+            await us[0].restore(backup)
+            await publish(us, "order.placed", number)
+            await trio.sleep(6)
+
+        assert await stored(eu) == list(range(20))
+
+
+async def outlast_retention(cluster: Cluster, topic: str) -> None:
+    """Publish the numbers up to 19, of which the first ones expire."""
+    with cluster.as_operator():
+        await cluster[0].events.retention(seconds=10)
+        for number in range(20):
+            await publish(cluster, topic, number)
+            await trio.sleep(2)
+
+
+@pytest.mark.parametrize("added", ["stock.*", "stock.taken"])
+def test_an_added_topic_has_not_lost_what_expired_before(added: str, seed: int) -> None:
+    @simulate(seed, accounts={}, policy=OPEN_POLICY)
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", topics=["old.*", "order.*"])
+        await publish(us, "order.placed", -1)
+        await trio.sleep(3)
+        await world.peer("eu", "us", topics=["order.*"])  # The offset of `old.*` stays behind.
+        await outlast_retention(us, "order.placed")
+        await publish(us, "stock.taken", 100)
+        await world.peer("eu", "us", topics=["order.*", added])
+        await trio.sleep(10)
+
+        assert await stored(eu) == [*range(-1, 20), 100]
+        assert not (await status_of(eu, token=eu.token("microos-admin")))["lost_at"]
+
+
+@pytest.mark.parametrize("expires", ["before", "meanwhile"])
+def test_a_topic_that_is_denied_from_the_start_reports_what_expires_meanwhile(
+    expires: str, seed: int
+) -> None:
+    @simulate(seed, accounts={}, policy=OPEN_POLICY)
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        policy = us[0].auth.policy
+        with us.as_operator():
+            export = "microos:export:topic:order.paid"
+            rule = await policy.deny("event.read/order.paid", scope=export)
+        if expires == "before":
+            await outlast_retention(us, "order.paid")
+            with us.as_operator():
+                await us[0].events.retention(seconds=1000)
+        await world.peer("eu", "us", topics=["order.paid"])
+        await trio.sleep(3)
+        if expires == "meanwhile":
+            await outlast_retention(us, "order.paid")
+        with us.as_operator():
+            await policy.remove_rule(rule.number)
+        await trio.sleep(5)
+
+        copies = await stored(eu)
+        assert (0 in copies, 19 in copies) == (False, True)
+        status = await status_of(eu, token=eu.token("microos-admin"))
+        assert bool(status["lost_at"]) == (expires == "meanwhile")
+
+
+@pytest.mark.parametrize("pattern", ["order.*", "order.paid"])
+@pytest.mark.parametrize("backup", ["complete", "early", "without events"])
+def test_waiting_events_that_a_rebuilt_provider_lacks_are_reported(
+    backup: str, pattern: str, seed: int
+) -> None:
+    @simulate(seed)
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await eu[0].events.retention(quotas={"order.paid": 1})
+        await world.peer("eu", "us", topics=[pattern])
+        await publish(us, "order.paid", 0)
+        data = await us[0].backup(events=backup == "early")
+        await publish(us, "order.paid", 1)
+        await trio.sleep(5)
+        eu.crash(0)  # What waits isn't only in memory.
+        if backup == "complete":
+            data = await us[0].backup(events=True)
+        await rebuild(us)
+        await us[0].restore(data)
+        eu.restart(0)
+        await eu.ready()
+        await eu[0].events.retention(quotas={"order.paid": 0})
+        await trio.sleep(10)
+
+        assert await stored(eu) == await stored(us)
+        status = await status_of(eu)
+        assert bool(status["lost_at"]) == (backup != "complete")
+        await trio.sleep(10)
+        assert (await status_of(eu))["lost_at"] == status["lost_at"]  # It is reported only once.
+
+
 @pytest.mark.guarantee("peering", "Topics that wait")
 @pytest.mark.parametrize("obstacle", ["withdrawn", "removed", "denied", "quota"])
 def test_one_topic_waits_while_the_others_go_on(obstacle: str, seed: int) -> None:
     is_named = obstacle in ("withdrawn", "removed")
     patterns = ["order.placed", "order.paid"] if is_named else ["order.*", "*.paid"]
 
-    @simulate(seed, accounts={}, policy={"event.read/*": "", "event.write/*": ""})
+    @simulate(seed, accounts={}, policy=OPEN_POLICY)
     async def scenario(world: Clusters) -> None:
         eu, us = world["eu"], world["us"]
         in_eu, in_us = eu.token("microos-admin"), us.token("microos-admin")

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from typing import Any
 
 import pytest
 import trio
 
+from microos._base.codec import encode
 from microos._node import backup
 from microos._node.internals import features_of
+from microos._peering.exports import Exports
+from microos._peering.messages import EventsRequest
+from microos.errors import MicroosError
 from microos.event._log.state_machine import (
     CopyEvents,
     CopyOffset,
@@ -53,6 +58,82 @@ def test_an_offset_and_a_backup_of_0_6_are_continued(
         await trio.sleep(5)
 
         assert [each.value for each in await eu[0].events.search("order.placed")] == [2, 3, 4]
+
+    scenario()
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_the_offset_of_0_6_does_not_apply_to_a_topic_that_is_added_later(
+    is_down: bool, seed: int
+) -> None:
+    @clusters({"eu": (1,), "us": (1,)}, seed=seed, backend="trio")
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await us[0].events.topic("stock.taken").publish(100)
+        await publish(us, 0)
+        await world.peer("eu", "us", topics=["order.*"])
+        await trio.sleep(2)
+        if is_down:
+            world.cut_off("us")
+        importer = features_of(eu[0])
+        assert importer.event_parts.log is not None
+        stored = importer.event_parts.log.state_machine.copy_offset("us")
+        (read,) = stored.topics["order.*"]
+        command = CopyEvents("us", stored, CopyOffset(read.cluster_id, read.position), ())
+        await importer.kernel.log.execute(EventStateMachine, command, timeout=5)
+        eu.crash(0)
+        eu.restart(0)
+        await eu.ready()
+        await trio.sleep(5)
+
+        world.heal()
+        await world.peer("eu", "us", topics=["order.*", "stock.*"])
+        await trio.sleep(5)
+
+        assert [each.value for each in await eu[0].events.search("**")] == [0, 100]
+
+    scenario()
+
+
+def test_a_read_that_a_restore_interrupts_is_refused(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The batch would have the old log's events, but the new one's provenance. An importer that has
+    # already heard of the restore from another member would take it for a part of the new log.
+    scan = Exports._scan
+
+    @clusters({"us": (1,)}, seed=seed, backend="trio")
+    async def scenario(world: Clusters) -> None:
+        us = world["us"]
+        export = await us.ask(0, "peering.export", name="eu", topics=["order.*"])
+        authorization = "Basic " + b64encode(export["credential"].encode()).decode()
+        data = await us[0].backup(events=True)
+        await publish(us, 1)
+
+        async def scan_and_restore(*arguments: Any) -> Any:
+            result = await scan(*arguments)
+            await us[0].restore(data)
+            return result
+
+        monkeypatch.setattr(Exports, "_scan", scan_and_restore)
+        request = encode(EventsRequest(("order.*",), CopyOffset()))
+        server = features_of(us[0]).peering.server
+        status, body = await server.respond("events", authorization, request)
+
+        assert (status, b"a backup was restored" in body) == (503, True)
+
+    scenario()
+
+
+def test_a_provider_with_an_older_protocol_is_refused(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos._peering.exports.PROTOCOL", 0)
+
+    @clusters({"eu": (1,), "us": (1,)}, seed=seed, backend="trio")
+    async def scenario(world: Clusters) -> None:
+        with pytest.raises(MicroosError, match=r"runs microos 0\.6"):
+            await world.peer("eu", "us", topics=["order.*"])
 
     scenario()
 

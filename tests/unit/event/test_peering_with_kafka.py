@@ -9,7 +9,7 @@ import trio
 
 import microos
 from microos.testing import Clusters
-from tests.simulation.acceptance.test_copying import finding_of, quote, rate, simulate, status_of
+from tests.support.scenarios.copying import finding_of, quote, rate, simulate, status_of
 
 pytestmark = pytest.mark.sim
 
