@@ -501,6 +501,9 @@ PEERING_TOPICS_MAX = 256
 IMPORTED_SERVICES_MAX = 128
 """The services of all peerings together. They count toward a member's `SERVICES_PER_NODE`."""
 
+PROVIDED_SERVICES_MAX = 1024
+"""The services that a cluster remembers having both run and imported."""
+
 PEERING_CALLS_MAX = 256
 """The calls that one member has in flight to another cluster."""
 

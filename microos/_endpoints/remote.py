@@ -377,6 +377,16 @@ def remote(
     return RemoteStream(contract) if is_stream else Remote(contract)
 
 
+class CrossingTaskError(TypeError):
+    """A cluster was named for a task. Every attempt would do the same, so this ends a saga."""
+
+    def __str__(self) -> str:
+        return (
+            f"cannot run {self.args[0]} as a task in a named cluster: tasks don't cross between "
+            "clusters; call an endpoint from a task of your own"
+        )
+
+
 def in_cluster(cluster: str, callee: F) -> F:
     """Return a stub whose calls go to one cluster, as if each of them had the option `cluster`.
 
@@ -400,6 +410,11 @@ def in_cluster(cluster: str, callee: F) -> F:
         5
     """
     require_str("cluster", cluster)
+    declared = getattr(callee, DECLARATION, None)
+    if isinstance(declared, TypedContract):
+        is_declared_task = isinstance(declared, Endpoint) and declared.is_task
+        if is_declared_task or declared.stands_for_task:
+            raise CrossingTaskError(declared.name)
     contract = copy(contract_of(callee))
     contract.cluster = cluster
     contract.stands_for_task = False

@@ -45,8 +45,16 @@ class ImportRules:
 
     @property
     def provided(self) -> Collection[str]:
-        """The imported services that this cluster provides, or has provided."""
-        return self._state_machine.provided | self._unrecorded
+        """The services that this cluster has both provided and imported."""
+        return self._state_machine.provided.keys() | self._unrecorded
+
+    def rules_with(self, new: Peering) -> dict[str, ImportRule]:
+        """Return the rules that a peering's services have once it is added."""
+        peerings = {**self._state_machine.peerings, new.name: new}.values()
+        provided = {*self.provided, *filter(self.is_known_here, new.services)}
+        return {
+            each: _rule_for(each, peerings, is_provided=each in provided) for each in new.services
+        }
 
     def update(self) -> None:
         """Derive the rules again, after the peerings, the instances or the inventory changed."""
@@ -54,7 +62,7 @@ class ImportRules:
         # Without a quorum, an instance may come and go before we can record it. Its calls mustn't
         # cross then either, so a name stays in this set until the log has it.
         self._unrecorded |= set(filter(self.is_known_here, imported))
-        self._unrecorded &= imported - self._state_machine.provided
+        self._unrecorded &= imported - self._state_machine.provided.keys()
 
         provided = self.provided
         peerings = self._state_machine.peerings.values()

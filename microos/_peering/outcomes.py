@@ -11,8 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from microos._base.clock import Clock
+from microos._base.exceptions import origin_of
 from microos._base.telemetry.durations import FAILED, outcome_of
 from microos._kernel.membership.health import Health
+from microos.errors import UnauthorizedError
 
 CALLS = 50
 WINDOW = 60.0
@@ -42,7 +44,7 @@ class RecentOutcomes:
         except BaseException as error:
             now = self._clock.now()
             if isinstance(error, Exception):
-                calls.append((now, outcome_of(error) == FAILED))
+                calls.append((now, _is_failure(error)))
             elif now >= deadline - TIMER_SLACK:
                 calls.append((now, True))
             raise
@@ -60,3 +62,12 @@ class RecentOutcomes:
         # Only warn. A critical instance would get no calls with which to show its recovery.
         is_failing = sum(recent) >= max(FAILURES_MIN, FAILURE_SHARE * len(recent))
         return "warning" if is_failing else reported
+
+
+def _is_failure(error: Exception) -> bool:
+    # A denial is normally the caller's fault. But all of our callers share the peering's account,
+    # so if the provider's policy denies that, none of them can do better. A handler's own denial
+    # is about one request, and our own policy has had its say before a call is counted.
+    if isinstance(error, UnauthorizedError):
+        return origin_of(error) != "callee"
+    return outcome_of(error) == FAILED

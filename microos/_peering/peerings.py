@@ -27,7 +27,7 @@ from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos._peering.import_rules import ImportRules
 from microos._peering.state_machine import AddPeering, Peering, PeeringStateMachine, RemovePeering
-from microos._peering.status import PeeringStatus
+from microos._peering.status import PeeringAdded, PeeringStatus
 from microos.auth._driver import AuthDriver
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._registry import rank_nodes
@@ -124,7 +124,7 @@ class Peerings:
 
     async def add(
         self, peering: Peering, timeout: float, *, allow_http: bool, keeps_ca: bool = False
-    ) -> None:
+    ) -> PeeringAdded:
         """Try each of a peering's URLs, and then store it."""
         from microos._peering.checks import check_peering
 
@@ -145,6 +145,18 @@ class Peerings:
                 raise UnavailableError(f"{url} didn't respond in time; check it, and try again")
         command = AddPeering(peering, self._auth.log.audit_context())
         await self._kernel.log.execute(PeeringStateMachine, command, timeout=deadline - clock.now())
+
+        rules = self.import_rules.rules_with(peering)
+        old = known or peering
+        lost_failover = [each for each in old.failover if each not in peering.failover]
+        return PeeringAdded(
+            peering.name,
+            only_imported=tuple(each for each in rules if rules[each].home == peering.name),
+            ambiguous=tuple(each for each in rules if rules[each].home is None),
+            removed_services=tuple(each for each in old.services if each not in peering.services),
+            removed_failover=tuple(each for each in lost_failover if each in peering.services),
+            removed_topics=tuple(each for each in old.topics if each not in peering.topics),
+        )
 
     async def _try(self, peering: Peering) -> None:
         from microos._peering.client import CallClient

@@ -41,7 +41,8 @@ class Peering(msgspec.Struct, frozen=True, array_like=True):
             words.append("--allow-http")
         return (
             "it was restored from a backup, and is paused in case this cluster is only a copy; "
-            f"if it should use {self.name!r}, run `{shlex.join(words)}`"
+            f"if it should use {self.name!r}, first start this cluster's own services, so that "
+            f"their calls stay here, and then run `{shlex.join(words)}`"
         )
 
     def __repr__(self) -> str:
@@ -95,19 +96,23 @@ class PeeringStateMachine(TypedStateMachine[Command, bool, _PeeringsState]):
     def load(self, state: _PeeringsState) -> None:
         self.peerings = {each.name: each for each in state.peerings}
         self.audit = AuditTrail(limits.PEERING_AUDIT_RECORDS, state.audit)
-        self.provided = frozenset(state.provided)
-        """The imported services that this cluster has provided too (`import_rules.py`)."""
+        self.provided = dict.fromkeys(state.provided)
+        """The services that this cluster has both provided and imported, oldest first.
+
+        A name outlives its peering. After a restore, nothing else knows that the service belongs
+        here, so removing the peering and adding it again would let its calls cross.
+        """
 
     def dump(self) -> _PeeringsState:
         peerings = tuple(self.peerings.values())
-        return _PeeringsState(peerings, self.audit.snapshot(), tuple(sorted(self.provided)))
+        return _PeeringsState(peerings, self.audit.snapshot(), tuple(self.provided))
 
     def imported_services(self) -> set[str]:
         return {service for each in self.peerings.values() for service in each.services}
 
     def check(self) -> None:
         assert len(self.peerings) <= limits.PEERINGS_MAX
-        assert self.provided <= self.imported_services()
+        assert len(self.provided) <= limits.PROVIDED_SERVICES_MAX
         self.audit.check()
 
     def execute(
@@ -120,9 +125,9 @@ class PeeringStateMachine(TypedStateMachine[Command, bool, _PeeringsState]):
         position = pack_position(stamp.epoch, stamp.index)
         existed = False
         if isinstance(command, RecordProvided):
-            self.provided |= frozenset(command.services)
+            self._record_provided(command.services)
         elif isinstance(command, ForgetProvided):
-            self.provided -= {command.service}
+            self.provided.pop(command.service, None)
         elif isinstance(command, AddPeering):
             new = command.peering
             self._require_room(new)
@@ -136,7 +141,6 @@ class PeeringStateMachine(TypedStateMachine[Command, bool, _PeeringsState]):
             if existed:
                 record = command.context.record(position, "remove peering", command.name, "")
                 self.audit.append(record)
-        self.provided &= self.imported_services()
         events.append(PeeringsChanged())
         return existed
 
@@ -154,6 +158,15 @@ class PeeringStateMachine(TypedStateMachine[Command, bool, _PeeringsState]):
                 and (old.urls, old.credential) == (restored.urls, restored.credential)
             )
             self.peerings[name] = msgspec.structs.replace(restored, is_paused=not is_running)
+
+    def _record_provided(self, services: tuple[str, ...]) -> None:
+        """Add these names, and make room by dropping the oldest ones that no peering imports."""
+        self.provided |= dict.fromkeys(services)
+        imported = self.imported_services()
+        unused = [each for each in self.provided if each not in imported]
+        excess = max(0, len(self.provided) - limits.PROVIDED_SERVICES_MAX)
+        for service in unused[:excess]:
+            del self.provided[service]
 
     def _require_room(self, new: Peering) -> None:
         peerings = {**self.peerings, new.name: new}.values()

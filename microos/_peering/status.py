@@ -1,8 +1,22 @@
-"""The result of `microos peering list`. The CLI imports this module, so it must not load trio."""
+"""The results of `microos peering`. The CLI imports this module, so it must not load trio."""
 
 from typing import Literal
 
 import msgspec
+
+
+class PeeringAdded(msgspec.Struct, frozen=True):
+    """What adding a peering means for this cluster, in case the operator didn't intend it."""
+
+    name: str
+    only_imported: tuple[str, ...]
+    """The services whose calls all go to the other cluster, because this one has never run them."""
+    ambiguous: tuple[str, ...]
+    """Those that it has never run, and imports from several clusters."""
+    removed_services: tuple[str, ...]
+    removed_failover: tuple[str, ...]
+    """The services that are still imported, but no longer fail over."""
+    removed_topics: tuple[str, ...]
 
 
 class PeeringStatus(msgspec.Struct, frozen=True):

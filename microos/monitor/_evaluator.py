@@ -32,7 +32,7 @@ from microos.monitor._findings import LEVELS, UNKNOWN_TIME, Finding, subject_lin
 from microos.monitor._lock_rules import check_locks
 from microos.monitor._network_rules import check_network
 from microos.monitor._overload_rules import blame_bottlenecks, with_hangs_as_failures
-from microos.monitor._peering_rules import check_peerings
+from microos.monitor._peering_rules import check_ambiguous_services, check_peerings
 from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
 from microos.monitor._recent_calls import WINDOW_MAX
 from microos.monitor._root_causes import ROOT_CHECKS, fold_consequences, without_explained_symptoms
@@ -46,6 +46,7 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     check_network,
     *NODE_RULES,
     check_peerings,
+    check_ambiguous_services,
     *SERVICE_RULES,
     *EVENT_RULES,
     *TASK_RULES,

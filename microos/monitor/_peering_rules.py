@@ -1,4 +1,4 @@
-"""The health rule for peerings, which gives each of them at most one finding."""
+"""The health rules for peerings. Each peering gets at most one finding."""
 
 from __future__ import annotations
 
@@ -23,6 +23,21 @@ def check_peerings(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 problem=f"peering {peering.name} {'; it '.join(remedy_by_problem)}",
                 advice="; ".join(remedy_by_problem.values()),
             )
+
+
+def check_ambiguous_services(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the services whose calls find no instance, because they don't say in which cluster."""
+    for service in sorted(snapshot.ambiguous_services):
+        yield Finding(
+            "no_instance",
+            "warning",
+            kind="service",
+            subject=service,
+            problem=f"calls to {service} are refused without being sent, because several peerings "
+            "import it and they name no cluster",
+            advice="let the callers pass cluster= or, if the service is stateless, repeat "
+            f"`microos peering add` with `--failover {service}`",
+        )
 
 
 def _problems(peering: PeeringStatus, snapshot: ClusterSnapshot) -> Iterator[tuple[str, str]]:

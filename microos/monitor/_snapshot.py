@@ -215,6 +215,11 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
         }
 
     @property
+    def ambiguous_services(self) -> set[str]:
+        """The services whose calls are being refused, because several peerings import them."""
+        return {service for node in self.nodes for service in node.symptoms.ambiguous_services}
+
+    @property
     def join_command(self) -> str:
         """The command that adds a node to this cluster."""
         label = shlex.quote(self.cluster_label)

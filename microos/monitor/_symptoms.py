@@ -91,6 +91,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """Whether the node has fallen behind the Raft log, or hasn't caught up with it yet."""
     failovers: Annotated[tuple[tuple[str, str], ...], _Bounded] = ()
     """Each service whose calls have recently failed over, and the cluster that they went to."""
+    ambiguous_services: Annotated[tuple[str, ...], _Bounded] = ()
+    """The services whose calls were recently refused, because several peerings import them."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -103,6 +105,8 @@ def collect_symptoms(
     clock = kernel.runtime.clock
     lines = recent.read(LogQuery("warning", limit=limits.LOG_RECENT_MAX), kernel.name)
     store_memory = _store_memory(kernel, kv)
+    missing = routing.missing_services(clock.now() - MISSING_WINDOW)
+    ambiguous = [each for each in missing if routing.import_rule(each).home is None]
 
     group = kernel.log.group
     if group is None:  # This node holds no Raft log.
@@ -116,7 +120,7 @@ def collect_symptoms(
         circuits=tuple(routing.open_circuits()[:ITEMS_MAX]),
         rejected=_rejected(kernel)[:ITEMS_MAX],
         logged=reported_lines(lines, clock.wall()),
-        is_missing_services=bool(routing.missing_services(clock.now() - MISSING_WINDOW)),
+        is_missing_services=bool(missing),
         store_memory=store_memory,
         sync_latency=sync_latency,
         sync_pending=sync_pending,
@@ -128,6 +132,7 @@ def collect_symptoms(
         invalid_config=config_values.invalid_paths()[:ITEMS_MAX],
         is_stale=kernel.log.is_stale,
         failovers=tuple(routing.failovers(clock.now() - FAILOVER_WINDOW)[:ITEMS_MAX]),
+        ambiguous_services=tuple(ambiguous[:ITEMS_MAX]),
     )
 
 

@@ -70,7 +70,7 @@ def begin_attempt(
     if candidate.place:
         candidate.distance = service.distance(candidate.place)
         is_named = selector is not None and selector.cluster == instance.cluster
-        if instance.cluster and service.import_rule.home == "" and not is_named:
+        if instance.cluster and not service.import_rule.is_only_imported and not is_named:
             service.failed_over_at[instance.cluster] = now
     number = service.balancer.sent(candidate, endpoint.averages, now)
     backlog = endpoint.averages.backlogs[node_id]

@@ -638,7 +638,7 @@ def _restrict_clusters(call: OutgoingCall, service: RoutedService) -> None:
     is_named = selector is not None and bool(selector.cluster)
 
     if call._streams is not None:
-        if is_named or rule.home != "":
+        if is_named or rule.is_only_imported:
             raise NoMemberError(
                 f"{call.endpoint} was not sent, because a stream can't cross to another cluster; "
                 "run an instance in this one",

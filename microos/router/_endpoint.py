@@ -696,6 +696,8 @@ class RoutedEndpoint:
         if not selected:
             if selector is not None and self._has_instances_for(selector):
                 raise self._no_match_error(selector)
+            if selector is not None and self._is_kept_from_providers(selector):
+                raise self.service.import_rule.not_here_error(self.service.name)
             self.service.missed_at = now  # The monitor reports services that calls fail to find.
             raise self._no_instance_error()
 
@@ -742,6 +744,13 @@ class RoutedEndpoint:
         if selector.cluster == "":
             return "" in self.service.by_cluster(self.candidates)
         return bool(self.service.instances if selector.cluster else self.default_candidates)
+
+    def _is_kept_from_providers(self, selector: InstanceSelector) -> bool:
+        """Return whether the caller has named our own cluster, which only imports the service."""
+        rule = self.service.import_rule
+        # We also confine calls ourselves: those that mustn't fail over, and HTTP requests.
+        is_named = selector.cluster == "" and not rule.failover and self.function != "*"
+        return is_named and rule.is_only_imported
 
     def _selector_or_fallback(
         self,
@@ -835,9 +844,9 @@ class RoutedEndpoint:
 
     def _no_instance_error(self) -> MicroosError:
         rule = self.service.import_rule
-        is_only_imported = rule.home != "" and self.function != "*"
+        is_for_provider = rule.is_only_imported and self.function != "*"
         clusters = [rule.home] if rule.home else rule.failover
-        if is_only_imported and (error := self._not_offered_error(clusters)):
+        if is_for_provider and (error := self._not_offered_error(clusters)):
             return error
         has_own = any(not each.cluster for each in self.service.instances.values())
         if rule.providers and not (rule.home or has_own):

@@ -30,6 +30,11 @@ class ImportRule(NamedTuple):
     failover: tuple[str, ...] = ()
     """The other clusters that a call may go to."""
 
+    @property
+    def is_only_imported(self) -> bool:
+        """Whether the service is imported, and this cluster has never provided it."""
+        return self.home != ""
+
     def allows(self, cluster: str) -> bool:
         """Return whether a call that names no cluster may go to this one."""
         return cluster in ("", self.home, *self.failover)
@@ -45,12 +50,25 @@ class ImportRule(NamedTuple):
                 f"has moved to {providers} for good, run `microos forget service {service}`"
             )
         if self.failover:
-            why = "only fails over if it has no user or scope, isn't a saga's and hasn't started"
+            why = (
+                "only fails over if it has no user or scope, isn't made for a saga or for another "
+                "cluster, and hasn't started"
+            )
         else:
             why = f"only fails over once you add `--failover {service}` to your `peering add`"
+        example = self.providers[0]
         return NoMemberError(
-            f"{problem}; to choose a cluster, pass cluster={self.providers[0]!r}, because a call "
-            f"{why}",
+            f"{problem}; to choose a cluster, pass cluster={example!r} (`--in-cluster {example}` "
+            f"for `microos call`), because a call {why}",
+            reason="none_usable",
+        )
+
+    def not_here_error(self, service: str) -> NoMemberError:
+        """Explain why a call that names our own cluster has no instance."""
+        providers = " and ".join(map(repr, self.providers))
+        return NoMemberError(
+            f"the call names this cluster, but service {service!r} only runs in {providers}; name "
+            "a cluster that runs it, or start an instance here",
             reason="none_usable",
         )
 

@@ -165,7 +165,8 @@ class OutgoingCall(msgspec.Struct, eq=False):
     """Whether the call comes from another cluster. `FOR_PEERING` marks its handler's calls too."""
     _may_fail_over: bool = False
     """False for a user's call, whose identity wouldn't cross, and for a saga's, whose compensation
-    would run in a cluster that has never seen the step.
+    would run in a cluster that has never seen the step. It is also false while we serve another
+    cluster, whose call may be a saga's step without our knowing.
     """
     _split_entry: str | None = None
     """The call's encoded tags (`_tags.py`), or None to pass on the trace's baggage unchanged."""

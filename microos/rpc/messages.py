@@ -124,16 +124,16 @@ DEPTH_SHIFT = 8
 DEPTH_BITS = 0xFF << DEPTH_SHIFT
 
 FOR_PEERING = 1 << 16
-"""Marks another cluster's call, which yields to our own."""
+"""Marks another cluster's call, which yields to our own, and mustn't fail over to a third."""
 
 SAGA = 1 << 17
 """Marks a saga's call, which mustn't fail over to another cluster."""
 
 INHERITED = FOR_PEERING | SAGA
-"""The flags that a handler's own calls get too.
+"""The flags that a handler's own calls get too. A call with either of them never fails over.
 
 Otherwise, another cluster could overload what we haven't exported, and a step could fail over by
-way of a second service.
+way of a second service, whether that runs here or in the cluster that the step has named.
 """
 
 DRAINING = 1

@@ -21,6 +21,7 @@ from microos._base.telemetry.log_record import describe_error, log_event, safe_e
 from microos._base.telemetry.span import TASK_ID
 from microos._base.types import NodeId
 from microos._base.values.secrets import without_marker
+from microos._endpoints.remote import CrossingTaskError
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.execution.portal.activity import Activity
 from microos._kernel.execution.portal.portal import Portal
@@ -318,6 +319,8 @@ class LocalAttempt:
         lacked_room = self._steps is not None and self._steps.lacked_room
         if lacked_room or not self._has_started:
             return True  # This isn't the function's failure, so `retry_on` has no say.
+        if any(isinstance(each, CrossingTaskError) for each in leaves_of(raised)):
+            return False
         retry_on = self._function.endpoint.retry_on
         if isinstance(raised, retry_on):
             return True

@@ -31,7 +31,7 @@ from microos._base.signatures import signature_of
 from microos._base.telemetry.span_recorder import RecordedSpan, current_span
 from microos._base.values import Codec, InvalidValueError, hints_of, storage_codec_of
 from microos._base.values.secrets import add_marker, without_marker
-from microos._endpoints.remote import DECLARATION, contract_of, reject_coroutine
+from microos._endpoints.remote import DECLARATION, CrossingTaskError, contract_of, reject_coroutine
 from microos._kernel.execution.current_node import hosting_node, using_node
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.portal.activity import current_activity
@@ -295,6 +295,8 @@ class AttemptSteps:
             function, arguments = encode_task_call(*_as_microos_call(call))
         except LimitError:
             raise _too_large(subject) from None
+        except CrossingTaskError:
+            raise  # Its class rules out another attempt.
         except (TypeError, RejectedError) as error:
             raise TypeError(f"{subject}: {error}") from None
 

@@ -237,7 +237,7 @@ class TaskStore:
         """Raise if a task's service only runs in other clusters, so that it would wait forever."""
         service, _, _ = name.rpartition(".")
         rule = self._import_rule(service)
-        if rule.home != "":
+        if rule.is_only_imported:
             raise RejectedError(
                 f"task {name} would never run, because service {service!r} is only imported, from "
                 f"{' and '.join(map(repr, rule.providers))}, and tasks don't cross between "

@@ -30,7 +30,13 @@ from microos._base.security.access import RESERVED_PREFIXES, actor
 from microos._base.values.secrets import UNKNOWN_SECRET, add_marker, without_marker
 from microos._base.values.times import Duration, Instant
 from microos._endpoints.endpoint import Endpoint, TypedContract
-from microos._endpoints.remote import DECLARATION, reject_coroutine, remote, take_options
+from microos._endpoints.remote import (
+    DECLARATION,
+    CrossingTaskError,
+    reject_coroutine,
+    remote,
+    take_options,
+)
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import (
     Handle,
@@ -900,6 +906,8 @@ def _contract_of(task: object) -> TypedContract:
             f"{getattr(task, '__qualname__', task)!r} is not a task; decorate the function with "
             '@service.task, or pass microos.remote("service.function", returns=...)'
         )
+    if contract.cluster is not None:
+        raise CrossingTaskError(contract.name)
     if contract.stands_for_task is False:
         raise TypeError(f"{contract.name} is not a task; use node.call(...)")
     check_task_name(contract.name)

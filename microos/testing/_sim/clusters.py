@@ -112,9 +112,14 @@ class Clusters:
             topics: Topics or patterns, such as `order.*`. There are none by default.
 
         Raises:
+            TypeError: If one of the lists is a single string.
             MicroosError: If either command fails.
             AssertionError: If the services aren't discovered within 30 seconds.
         """
+        lists = {"services": services, "failover": failover, "topics": topics}
+        for argument, names in lists.items():
+            if isinstance(names, str):
+                raise TypeError(f"{argument} must be a list of names; pass {argument}=[{names!r}]")
         services = list(dict.fromkeys([*services, *failover]))
         shared = {"services": services, "topics": list(topics)}
         export = await _ask(self[provider], "peering.export", name=importer, **shared)

@@ -127,6 +127,9 @@ def test_calls_stay_whatever_happens_to_our_own_instances(seed: int, is_peered_f
         await eu[0].restore(backup)
         await world.peer("eu", "us", services=["payment"])
         await assert_refused()
+        await eu.ask(0, "peering.remove", name="us")
+        await world.peer("eu", "us", services=["payment"])
+        await assert_refused()
         assert "no live instance of 'payment'" in str(await eu.ask(0, "doctor"))
 
         await eu.ask(0, "forget.service", name="payment")
@@ -319,7 +322,7 @@ def test_a_task_of_a_service_that_is_only_imported_is_refused(seed: int) -> None
             await tasks.enqueue(payment.refund)
         with pytest.raises(microos.RejectedError, match="tasks don't cross"):
             await tasks.enqueue_many(payment.refund, [(), ()])
-        with pytest.raises(TypeError, match="not a task"):
+        with pytest.raises(TypeError, match="tasks don't cross"):
             await tasks.enqueue(in_cluster("us", payment.charge))
 
         saga = await tasks.enqueue(place)
@@ -333,3 +336,172 @@ def test_a_task_of_a_service_that_is_only_imported_is_refused(seed: int) -> None
         await tasks.enqueue(payment.refund)
 
     run(scenario, seed, {"eu": (1, shop), "us": (1, payment.service)})
+
+
+@pytest.mark.parametrize("mistake", ["declared task", "task stub", "compensation", "enqueue"])
+def test_naming_a_cluster_for_a_task_ends_the_saga(seed: int, mistake: str) -> None:
+    payment = Payment()
+    shop = microos.Service("shop")
+    attempts = 0
+
+    @shop.task(attempts=5)
+    async def place() -> None:
+        nonlocal attempts
+        attempts += 1
+        is_task = True if mistake == "task stub" else None
+        stub = microos.remote("payment.refund", returns=None, task=is_task)
+        refund: Any = in_cluster("us", payment.refund if mistake == "declared task" else stub)
+        if mistake == "enqueue":
+            await microos.current_node().tasks.enqueue(refund)
+        await microos.current_task().on_failure("refund", refund)
+
+    async def scenario(world: Clusters) -> None:
+        saga = await world["eu"][0].tasks.enqueue(place)
+        advice = "tasks don't cross between clusters; call an endpoint from a task of your own"
+        with pytest.raises(microos.MicroosError, match=advice):
+            await saga.result(timeout=300)
+
+    run(scenario, seed, {"eu": (1, shop)})
+
+    assert attempts == 1
+
+
+@pytest.mark.guarantee("peering", "What doesn't fail over")
+def test_a_resumed_saga_does_not_fail_over_before_its_first_step(seed: int) -> None:
+    payment = Payment()
+    shop = microos.Service("shop")
+
+    @shop.task(attempts=2)
+    async def place() -> None:
+        await microos.current_node().call(payment.charge)
+        await microos.current_task().step("reserve", reserve)
+        raise ConnectionError("the warehouse is down")
+
+    async def reserve() -> None: ...
+
+    async def scenario(world: Clusters) -> None:
+        await world.peer("eu", "us", failover=["payment"])
+        payment.unhealthy = {"eu"}
+        await trio.sleep(15)
+        saga = await world["eu"][0].tasks.enqueue(place)
+        with pytest.raises(microos.MicroosError, match="warehouse"):
+            await saga.result(timeout=300)
+
+    run(scenario, seed, {"eu": (1, shop, payment.service), "us": (1, payment.service)})
+
+    assert payment.started == ["us", "eu"]  # In its first attempt, it wasn't a saga yet.
+
+
+@pytest.mark.guarantee("peering", "What doesn't fail over")
+def test_a_handler_that_serves_another_cluster_does_not_fail_over(seed: int) -> None:
+    payment = Payment()
+    shop = microos.Service("shop")
+
+    @shop.rpc
+    async def pay() -> str:
+        return str((await microos.current_node().call(payment.charge)).cluster)
+
+    async def scenario(world: Clusters) -> None:
+        await world.peer("eu", "us", services=["shop"])
+        await world.peer("us", "asia", failover=["payment"])
+        payment.unhealthy = {"us"}
+        await trio.sleep(15)
+        assert await world["us"][0].call(pay) == "asia"
+        assert await world["eu"][0].call(pay) == "us"
+
+    layouts = {"eu": (1,), "us": (1, shop, payment.service), "asia": (1, payment.service)}
+    run(scenario, seed, layouts)
+
+
+def test_add_says_which_calls_leave_and_what_it_has_removed(seed: int) -> None:
+    payment = Payment()
+    shop = microos.Service("shop")
+
+    @shop.rpc
+    async def browse() -> None: ...
+
+    async def scenario(world: Clusters) -> None:
+        async def add(name: str, **shared: Any) -> dict[str, list[str]]:
+            urls = world.urls(name)
+            added = await world["eu"].ask(
+                0, "peering.add", name=name, urls=urls, allow_http=True, **shared
+            )
+            return {key: list(each) for key, each in added.items() if each and key != "name"}
+
+        both = ["payment", "shop"]
+        await world.peer("eu", "us", services=both, failover=["shop"], topics=["order.*"])
+        assert await add("us", services=both) == {
+            "only_imported": ["payment"],
+            "removed_failover": ["shop"],
+            "removed_topics": ["order.*"],
+        }
+        await world.peer("eu", "asia", services=["payment"])
+        assert await add("us", services=["payment"]) == {
+            "ambiguous": ["payment"],
+            "removed_services": ["shop"],
+        }
+        with pytest.raises(TypeError, match=r"failover=\['payment'\]"):
+            await world.peer("eu", "us", failover="payment")
+
+    layouts = {"eu": (1, shop), "us": (1, shop, payment.service), "asia": (1, payment.service)}
+    run(scenario, seed, layouts)
+
+
+def test_calls_that_should_name_a_cluster_are_not_blamed_on_the_provider(seed: int) -> None:
+    payment = Payment()
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+
+        async def findings_after_calls(**options: Any) -> list[microos.monitor.Finding]:
+            for _ in range(60):
+                with suppress(microos.NoMemberError):
+                    await eu[0].call(payment.charge, **options)
+                await trio.sleep(0.5)
+            found = await eu[0].monitor.findings(test_network=True)
+            return [each for each in found if each.level != "info"]
+
+        for provider in ("us", "asia"):
+            await world.peer("eu", provider, services=["payment"])
+            with pytest.raises(microos.NoMemberError, match=r"only runs in .*'us'"):
+                await eu[0].call(payment.charge, cluster="eu")
+        assert not await findings_after_calls(cluster="us")
+
+        (finding,) = await findings_after_calls()
+        assert (finding.check, finding.level) == ("no_instance", "critical")
+        assert "without being sent" in finding.problem
+        assert "cluster=" in finding.advice
+        assert "--failover payment" in finding.advice
+        with pytest.raises(microos.NoMemberError, match="--in-cluster asia"):
+            await eu[0].call(payment.charge)
+
+    run(scenario, seed, {"eu": (1,), "us": (1, payment.service), "asia": (1, payment.service)})
+
+
+@pytest.mark.parametrize("denier", ["us", "eu", "handler"])
+def test_only_denials_by_the_providers_policy_make_an_instance_warn(seed: int, denier: str) -> None:
+    vault = microos.Service("vault")
+
+    @vault.rpc
+    async def unlock() -> None:
+        raise microos.UnauthorizedError("that isn't your vault")
+
+    async def scenario(world: Clusters) -> None:
+        eu = world["eu"]
+        await world.peer("eu", "us", services=["vault"])
+        if denier != "handler":
+            scope = "microos:export:service:vault" if denier == "us" else "guest"
+            with world[denier].as_operator():
+                await world[denier][0].auth.policy.deny("vault.*", scope=scope)
+        await trio.sleep(3)
+
+        for _ in range(10):
+            with eu.acting_as("ann"), pytest.raises(microos.UnauthorizedError) as caught:
+                await eu[0].call(unlock)
+            assert ("your vault" in str(caught.value)) == (denier == "handler")
+        await trio.sleep(3)
+        (instance,) = eu[0].discovery.instances("vault")
+        assert instance.health == ("warning" if denier == "us" else "passing")
+
+    layouts = {"eu": (1,), "us": (1, vault)}
+    run(scenario, seed, layouts, accounts={"ann": ["guest"]}, policy={"vault.*": ""})

@@ -12,7 +12,7 @@ from microos._node.admin.output import Output, StderrNotice, if_empty, table
 from microos._node.admin.parameters import CliSyntax, read_text
 from microos._node.admin.registry import GROUPS, Arguments, operation
 from microos._node.internals import features_of
-from microos._peering.status import PeeringStatus
+from microos._peering.status import PeeringAdded, PeeringStatus
 from microos.errors import ConflictError, RejectedError
 
 if TYPE_CHECKING:
@@ -95,7 +95,20 @@ async def export(
     return Export(name, None)
 
 
-@operation("peering.add", scope=ADMIN, check=_require_something, show="peering {name} added")
+def _show_added(added: Any, _: Arguments) -> Output:
+    name = added["name"]
+    labels = {
+        "only_imported": f"never run in this cluster, so calls go to {name}",
+        "ambiguous": "imported from several clusters, so calls need cluster= unless they fail over",
+        "removed_services": "no longer imported",
+        "removed_failover": "no longer failing over",
+        "removed_topics": "no longer copied",
+    }
+    lines = [f"{label}: {', '.join(added[key])}" for key, label in labels.items() if added[key]]
+    return [f"peering {name} added", *lines]
+
+
+@operation("peering.add", scope=ADMIN, check=_require_something, show=_show_added)
 async def add(
     node: Node,
     name: Name,
@@ -116,12 +129,15 @@ async def add(
     ca: Certificates | None = None,
     allow_http: bool = False,
     timeout: float,
-) -> PeeringChanged:
+) -> PeeringAdded:
     """Import services and topics from another cluster.
 
     Each URL is that of the other cluster's HTTP API, without /api/v1, and must work now. Running
     the command again replaces the peering, and continues copying events where it had stopped. That
     also resumes a peering that a restore has paused.
+
+    The output lists the services whose calls leave this cluster because it has never run them, and
+    whatever the peering had before that the command has left out.
 
     Args:
         credential: What `microos peering export` printed in the other cluster. An existing peering
@@ -147,10 +163,9 @@ async def add(
         )
     stateless = tuple(dict.fromkeys(failover))
     peering = Peering(name, urls, credential, imported, topics, ca or "", failover=stateless)
-    await features_of(node).peering.add(
+    return await features_of(node).peering.add(
         peering, timeout, allow_http=allow_http, keeps_ca=ca is None
     )
-    return PeeringChanged(name)
 
 
 @operation(
