@@ -47,7 +47,7 @@ class ImportRule(NamedTuple):
         else:
             problem = (
                 f"service {service!r} has no live instances in this cluster; start one or, if it "
-                f"has moved to {providers} for good, run `microos forget service {service}`"
+                f"has permanently moved to {providers}, run `microos forget service {service}`"
             )
         if self.failover:
             why = (
