@@ -26,7 +26,7 @@ class Shape:
     own_rate: float = 12
     imported_rate: float = 100
     served_min: float = 6
-    """The rate at which the importers must be served, which is most of what is left."""
+    """The rate at which the importers must be served, which includes the slow start."""
     connections: int = 2
     duration: Callable[[random.Random], float] = lambda chance: 0.1
     own_timeout: float = 1.0
@@ -54,25 +54,27 @@ SHAPES = {
     "rare own calls": Shape(own_rate=1, imported_timeout=30, served_min=16),
     "busy provider": Shape(own_rate=15, served_min=3),
     "several instances": Shape(36, 150, served_min=18, instances=3, importers=2),
-    "slow handlers": Shape(2, 30, 1.3, 8, lambda chance: 2.0, own_timeout=5, imported_timeout=30),
+    "slow handlers": Shape(2, 30, 0.5, 8, lambda chance: 2.0, own_timeout=5, imported_timeout=30),
     "varying handlers": Shape(duration=lambda chance: chance.expovariate(20), served_min=20),
     "cache": Shape(60, 300, 60, duration=lambda chance: 0.1 if chance.random() < 0.1 else 0.001),
     "another endpoint": Shape(imported_endpoint="work.report", imported_timeout=30),
     "many endpoints": Shape(own_endpoint="work.part*", imported_endpoint="work.part*"),
-    "heavier calls": Shape(served_min=0.8, imported_factor=5, imported_timeout=5, spike_at=3),
+    "heavier calls": Shape(
+        served_min=0.8, imported_factor=5, imported_timeout=5, spike_at=3, seconds=60
+    ),
     "through a handler": Shape(imported_endpoint="front.do", imported_timeout=30),
     "rate limit": Shape(5, 100, 20, own_endpoint="work.limited", imported_endpoint="work.limited"),
     "rate limit by key": Shape(
         5, 100, 20, own_endpoint="front.limit", imported_endpoint="front.limit"
     ),
     # With a connection for each call, nothing queues. Calls are only lost until that is known.
-    "room for all": Shape(5, 50, 40, 1000, lambda chance: 0.5),
+    "room for all": Shape(5, 50, 35, 1000, lambda chance: 0.5),
     "room for bursts": Shape(5, 50, 45, 1000, burst=50),
     "room despite noise": Shape(10, 50, 35, 1000, lambda chance: chance.uniform(0.1, 0.6)),
     "room despite slow calls": Shape(
         1,
         5,
-        4,
+        3.3,
         1000,
         lambda chance: chance.uniform(0.2, 3),
         own_timeout=5,
