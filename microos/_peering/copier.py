@@ -11,6 +11,7 @@ while the others go on (`offsets.py`).
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from math import inf
 
@@ -167,6 +168,15 @@ class EventCopier:
                     next_at = self._clock.now() + REQUEST_INTERVAL
             self._log_problem()
             await self._clock.sleep_until(next_at)
+
+    async def stay_paused(self) -> None:
+        """Copy nothing, but convert an offset of 0.6 before the operator can change the topics."""
+        while self._peering.topics:
+            with suppress(MicroosError):
+                await self._offsets()
+                break
+            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+        await self._clock.sleep_until(inf)
 
     async def _stand_by(self) -> None:
         """Wait until it is our turn, or those ahead of us no longer hear from the other cluster.

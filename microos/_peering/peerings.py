@@ -288,7 +288,7 @@ class Peerings:
             with closing(remote), closing(event_source), scope:
                 if peering.is_paused:
                     importer.stay_down(peering.why_paused())
-                    await kernel.runtime.clock.sleep_until(inf)
+                    await copier.stay_paused()
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(importer.run)
                     if peering.topics:

@@ -6,7 +6,6 @@
 | `node_down` | `under_replicated`, `quorum_at_risk` |
 | `service_down` | `error_rate`, `no_instance`, backlogs, a `node_down` that is a warning |
 | `peering` | the `error_rate` of a service that no cluster can serve |
-| `no_instance` | the `error_rate` of a service whose calls must name a cluster |
 | a process that has stopped | `network_path` |
 
 A finding is only omitted while its cause is reported, or is known to have just ended. CPU
@@ -101,9 +100,6 @@ class _RootCauses:
             for outage in snapshot.outages
             if outage.name in self._down_services
         }
-        self._error_levels = {
-            each.subject: each.level for each in findings if each.check == "error_rate"
-        }
         self._explained_risks = self._risks_from_dead_nodes() & self._failed_checks
         """The failed checks about lost redundancy that follow from the nodes that are dead."""
 
@@ -139,8 +135,6 @@ class _RootCauses:
                 counts = self._snapshot.tasks.counts
                 is_unserved = any(each.name == subject and not each.has_workers for each in counts)
                 return is_unserved and service_of(subject) in self._down_services
-            case "error_rate":
-                return subject in self._snapshot.ambiguous_services
             case "under_replicated" | "quorum_at_risk":
                 return finding.check in self._explained_risks
             case _:
@@ -152,9 +146,6 @@ class _RootCauses:
             # The errors may have a cause of their own, so they stay visible, but don't page again.
             advice = f"{finding.advice}; the lost quorum may be the cause"
             return replace(finding, level="warning", advice=advice)
-        if finding.check == "no_instance" and finding.kind == "service":
-            # It stands in for the service's error rate, so it is as urgent as that.
-            return replace(finding, level=self._error_levels.get(finding.subject, finding.level))
         return replace(finding, advice=finding.advice + self._extra_advice(finding))
 
     def _extra_advice(self, finding: Finding) -> str:

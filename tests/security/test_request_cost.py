@@ -370,8 +370,8 @@ EXEMPT = {
     """,
     "it only touches tables whose size has a limit of its own": """
         AddPeering AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode
-        RecordRejection RefreshLogin Register RemovePeering ResolveDeadLetters ResolveFailing
-        RevokeAccess
+        ForgetProvided RecordProvided RecordRejection RefreshLogin Register RemovePeering
+        ResolveDeadLetters ResolveFailing RevokeAccess
     """,
 }
 """The commands that have no worst case here, by the reason for that."""

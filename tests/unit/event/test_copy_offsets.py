@@ -62,9 +62,9 @@ def test_an_offset_and_a_backup_of_0_6_are_continued(
     scenario()
 
 
-@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize("state", ["connected", "down", "paused"])
 def test_the_offset_of_0_6_does_not_apply_to_a_topic_that_is_added_later(
-    is_down: bool, seed: int
+    state: str, seed: int
 ) -> None:
     @clusters({"eu": (1,), "us": (1,)}, seed=seed, backend="trio")
     async def scenario(world: Clusters) -> None:
@@ -73,7 +73,7 @@ def test_the_offset_of_0_6_does_not_apply_to_a_topic_that_is_added_later(
         await publish(us, 0)
         await world.peer("eu", "us", topics=["order.*"])
         await trio.sleep(2)
-        if is_down:
+        if state != "connected":
             world.cut_off("us")
         importer = features_of(eu[0])
         assert importer.event_parts.log is not None
@@ -81,9 +81,12 @@ def test_the_offset_of_0_6_does_not_apply_to_a_topic_that_is_added_later(
         (read,) = stored.topics["order.*"]
         command = CopyEvents("us", stored, CopyOffset(read.cluster_id, read.position), ())
         await importer.kernel.log.execute(EventStateMachine, command, timeout=5)
+        data = await eu[0].backup(events=True)
         eu.crash(0)
-        eu.restart(0)
+        eu.restart(0, disk=state != "paused")
         await eu.ready()
+        if state == "paused":
+            await eu[0].restore(data)
         await trio.sleep(5)
 
         world.heal()

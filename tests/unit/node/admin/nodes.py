@@ -367,6 +367,7 @@ class FakeNode:
     """A node with the attributes that admin operations use."""
 
     name = "a"
+    cluster = "microos"
     http_token = "token"
     address = Address("127.0.0.1", 7946)
     """The node's state according to its own member table."""
