@@ -128,7 +128,7 @@ class HandlerSupervisor:
                     endpoint, scheduler, now, budget, call.waited, usual
                 )
             else:
-                depth = call.flags & DEPTH_BITS
+                depth = (call.flags & DEPTH_BITS) >> DEPTH_SHIFT
                 turn = self._priority.start_other(endpoint, scheduler, now, call.waited, depth)
 
         peer.scopes[call.id] = None

@@ -102,8 +102,10 @@ class _EndpointHistory:
     def __init__(self) -> None:
         self.own_latency = _UsualLatency()
         self.other_latency = _UsualLatency()
+        self.latest_finished = -inf
+        """The latest start among the finished calls."""
         self.latest_served = -inf
-        """The latest start among the finished calls, except quick ones such as cache hits."""
+        """The same, but without quick calls such as cache hits."""
 
 
 @dataclass
@@ -250,7 +252,9 @@ class CallPriority:
         # While the others want more than they get, a rising latency is probably their queue. If it
         # became usual, we would let that grow forever. Each exception rules out that queue.
         rise = 0.0 if self._waiting else SMOOTHING
-        if self._was_overtaken(turn) or turn.started_at > self._other_ran_at + self._budget:
+        # Overtaking isn't enough for our own calls, since threads don't always keep their order.
+        is_unqueued = self._was_overtaken(turn) and turn not in self._own
+        if is_unqueued or turn.started_at > self._other_ran_at + self._budget:
             rise = 0.25
 
         if turn in self._own:
@@ -273,6 +277,7 @@ class CallPriority:
 
         if is_finished:
             usual.add(latency, now, rise)
+            history.latest_finished = max(history.latest_finished, turn.started_at)
             if latency > QUICK_SHARE * self._budget:
                 history.latest_served = max(history.latest_served, turn.started_at)
 
@@ -283,10 +288,18 @@ class CallPriority:
     def _measure_own(self, turn: Turn, now: float) -> None:
         latency = turn.latency(now)
         usual = turn.history.own_latency.seconds
+        # A call that is stuck on its own mustn't shut the others out for as long as it lasts. So it
+        # only raises the alarm again while it may be at the head of a line.
+        is_in_line = (
+            usual and latency < turn.budget and turn.history.latest_finished < turn.started_at
+        )
+        if turn.has_raised_alarm and not is_in_line:
+            return
         is_late = latency > LATE_SHARE * turn.budget
         if is_late or (usual and not self._was_overtaken(turn)):
             delay = (latency - usual) / max(turn.budget - usual, DELAY_SHARE * turn.budget)
             self._round.own_delay = max(self._round.own_delay or 0.0, delay)
+            turn.has_raised_alarm |= delay > DANGER_SHARE
 
     def advance(self, scheduler: Scheduler, now: float) -> None:
         """End the round if it is over, and start the waiting calls for which there is room."""
@@ -294,7 +307,7 @@ class CallPriority:
             self._end_round(now)
         # Take the newest first. Otherwise, the patient calls of one cluster would form a line that
         # is too long for the impatient calls of another.
-        if self._waiting and any(map(self._has_room, self._running or [0])):
+        if self._waiting and any(map(self._has_room, {turn.depth for turn in self._waiting})):
             for turn in reversed([*self._waiting]):
                 if self._has_room(turn.depth):
                     del self._waiting[turn]
@@ -328,7 +341,7 @@ class CallPriority:
             self._grow(last, now)
 
     def _grow(self, last: _Round, now: float) -> None:
-        if now > self._own_ended_at + self._budget:
+        if now > self._own_ended_at + (self._budget if self._own else self.round_time):
             # Our own calls are too rare to try each step first.
             last.note_success(len(self._own), last.most_running, GROWTH)
         self._usual_own_count = max(last.own_served, (1 - SMOOTHING) * self._usual_own_count)
@@ -344,6 +357,7 @@ class Turn:
     """One call that is running, or waiting in line."""
 
     started_at = inf
+    has_raised_alarm = False
     own_ahead = 0
     others_ahead = 0
     """The calls that were running when one of our own started."""

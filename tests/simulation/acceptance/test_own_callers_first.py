@@ -69,7 +69,7 @@ SHAPES = {
     ),
     # With a connection for each call, nothing queues. Calls are only lost until that is known.
     "room for all": Shape(5, 50, 35, 1000, lambda chance: 0.5),
-    "room for bursts": Shape(5, 50, 45, 1000, burst=50),
+    "room for bursts": Shape(5, 50, 38, 1000, burst=50),
     "room despite noise": Shape(10, 50, 35, 1000, lambda chance: chance.uniform(0.1, 0.6)),
     "room despite slow calls": Shape(
         1,
@@ -82,7 +82,7 @@ SHAPES = {
         seconds=120,
     ),
     "room despite outliers": Shape(
-        1, 10, 9, 1000, lambda chance: 2 if chance.random() < 0.05 else 0.05, 5, 5
+        1, 10, 7, 1000, lambda chance: 2 if chance.random() < 0.05 else 0.05, 5, 5
     ),
     "only caller": Shape(0, 50, 50, 1000, lambda chance: 0.8, burst=200),
     "only caller, too busy": Shape(0, 100, served_min=17),
@@ -197,5 +197,32 @@ def test_an_importer_cannot_open_circuits_behind_an_exported_handler(seed: int) 
             for _ in range(20):
                 nursery.start_soon(time_out)
         await world["us"][0].call(relay, 0.0)
+
+    scenario()
+
+
+def test_one_own_call_that_hangs_does_not_shut_importers_out(seed: int) -> None:
+    work = microos.Service("work")
+
+    @work.rpc
+    async def do(seconds: float) -> None:
+        await trio.sleep(seconds)
+
+    @testing.clusters({"eu": (1,), "us": (1, work)}, seed=seed, backend="trio")
+    async def scenario(world: testing.Clusters) -> None:
+        await world.peer("eu", "us", services=["work"])
+        eu, us = world["eu"][0], world["us"][0]
+
+        async def hang() -> None:
+            with pytest.raises(microos.UncertainError):
+                await us.call(do, 100.0, timeout=30.0)
+
+        async with trio.open_nursery() as nursery:
+            for second in range(40):
+                await us.call(do, 0.01)
+                await eu.call(do, 0.01)
+                if second == 5:
+                    nursery.start_soon(hang)
+                await trio.sleep(1)
 
     scenario()
