@@ -464,6 +464,8 @@ class RoutedEndpoint:
         service = self.service
 
         # First, rule out the instances that must not get the call.
+        if selector is OWN_CLUSTER and not service.has_imports:
+            selector = None  # This only spares the calls of other clusters the filtering below.
         is_restricted = selector is not None or tried or declined
         avoided: Collection[str] = ()
         if (self.outliers.probations or self.outliers.reported) and self.circuits is not None:
