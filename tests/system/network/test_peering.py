@@ -177,8 +177,7 @@ def test_every_region_takes_orders_through_a_cut_and_a_broken_service(
     served = eu.order(300) + eu.order(300)  # This takes a minute.
     print("served while the stock of eu is broken:", served)
     # A working failover loses about a dozen orders: five to find that the stock is broken, and then
-    # one for each trial of it. Without failover all are lost, and without the backoff between the
-    # trials, or with calls that go on to asia, far more than a tenth are missing here.
+    # one for each trial of it. One that never starts, keeps coming home or prefers asia loses most.
     assert served["us"] > 0.9 * 600
 
     broken.unlink()
