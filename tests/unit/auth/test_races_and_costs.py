@@ -198,6 +198,7 @@ def test_a_partitioned_node_issues_tokens_for_a_limited_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(issuer, "ACCESS_TOKEN_TTL_MAX", 6)
+    monkeypatch.setattr("microos.auth._log.ACCESS_TOKEN_TTL_MAX", 6)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
