@@ -307,7 +307,7 @@ class CallPriority:
             self._end_round(now)
         # Take the newest first. Otherwise, the patient calls of one cluster would form a line that
         # is too long for the impatient calls of another.
-        if self._waiting and any(map(self._has_room, {turn.depth for turn in self._waiting})):
+        if self._waiting and any(map(self._has_room, sorted({t.depth for t in self._waiting}))):
             for turn in reversed([*self._waiting]):
                 if self._has_room(turn.depth):
                     del self._waiting[turn]
