@@ -29,15 +29,21 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
             f"a backup needs a regular file, not a link or a stream such as {str(file)!r}",
             param_hint="'FILE'",
         )
+    omissions: list[str] = []
     try:
         # SIGTERM must raise, or it would leave a partial file behind.
         with signal_handlers({SIGTERM: _exit_on_signal}), _replacing(file) as output:
             with target.client() as client, client.stream("backup", **options) as pieces:
-                output.writelines(pieces)
+                for piece in pieces:
+                    if isinstance(piece, bytes):
+                        output.write(piece)
+                    else:
+                        omissions = piece
             size = output.tell()
     except OSError as error:
         raise StorageError(f"cannot write {file}: {error.strerror}") from error
-    target.show({"file": str(file), "bytes": size}, f"{file}: {size} bytes")
+    lines = [f"{file}: {size} bytes", *(f"not included: {each}" for each in omissions)]
+    target.show({"file": str(file), "bytes": size, "omissions": omissions}, "\n".join(lines))
 
 
 def _exit_on_signal(number: int, frame: object) -> None:

@@ -221,7 +221,7 @@ def build_features(
     messages = MessageBus(
         kernel, catalog, eligibility, host.message_subscribers(), event_codecs(services)
     )
-    event_parts, events = _build_events(kernel, host, messages, task_store, eligibility)
+    event_parts, events = _build_events(kernel, host, messages, task_store, eligibility, checks)
     HttpSubscriptions(kernel, registry, event_parts, router, auth_state).register()
 
     # Other clusters.
@@ -388,9 +388,10 @@ def _build_events(
     messages: MessageBus,
     task_store: TaskStore,
     eligibility: Eligibility,
+    checks: CheckRunner,
 ) -> tuple[EventParts, Events]:
     """Create the durable events, with a consumer for each of the application's subscribers."""
-    parts = EventParts(kernel, messages, eligibility)
+    parts = EventParts(kernel, messages, eligibility, report_refusal=checks.report)
     events = Events(kernel, parts, DelayedEvents(kernel, task_store))
     for declared, subscriber in host.event_subscribers():
         parts.add_consumer(declared, subscriber)

@@ -509,12 +509,8 @@ class Node(NodeHandle):
                 f"{not_ready}: it has not registered as a worker for its tasks; increase the "
                 "timeout, or check the log for warnings"
             )
-        not_joined = () if consumer_groups is None else consumer_groups.waiting()
-        if not_joined:
-            raise NoQuorumError(
-                f"{not_ready}: {not_joined[0]} has not joined its consumer group; increase the "
-                "timeout, or check the log for warnings"
-            )
+        if consumer_groups is not None and (problem := consumer_groups.why_not_joined()):
+            raise NoQuorumError(f"{not_ready}: {problem}")
         missing = self._kernel.readiness.missing_data()
         if missing:
             raise NoQuorumError(

@@ -6,7 +6,7 @@ monitoring use them directly.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -39,9 +39,19 @@ if TYPE_CHECKING:
 
 
 class EventParts:
-    """A node's event store, and what writes to it, reads from it and consumes it."""
+    """A node's event store, and what writes to it, reads from it and consumes it.
 
-    def __init__(self, kernel: Kernel, messages: MessageBus, eligibility: Eligibility) -> None:
+    Args:
+        report_refusal: See `ConsumerContext`.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        messages: MessageBus,
+        eligibility: Eligibility,
+        report_refusal: Callable[[str, str, str], None],
+    ) -> None:
         self._clock = kernel.runtime.clock
 
         # Where events are stored. A client has no log of its own, so it uses that of a member.
@@ -61,7 +71,13 @@ class EventParts:
         # Consumer groups.
         groups = GroupStateMachine()
         self.consumer_groups = ConsumerGroups(
-            kernel, groups, self.store, kernel.name, self.writer.append_dead_letter, eligibility
+            kernel,
+            groups,
+            self.store,
+            kernel.name,
+            self.writer.append_dead_letter,
+            eligibility,
+            report_refusal,
         )
         if self.log is not None:
             self.log.on_expired(self.consumer_groups.expired)

@@ -89,6 +89,8 @@ class CheckRunner:
         self._kernel = kernel
         self._eligibility = eligibility
         self._running: list[_RunningCheck] = []
+        self._reported: dict[tuple[str, str], CheckResult] = {}
+        """The problems that `report` has been given, by service and name."""
 
     def add(self, checks: Sequence[BoundCheck]) -> None:
         """Schedule checks, deferring their first run until the node has started."""
@@ -103,9 +105,22 @@ class CheckRunner:
         with self._kernel.shutdown.leases.stopping.cancels():
             await running.repeat()
 
+    def report(self, service: str, name: str, problem: str) -> None:
+        """Count a problem that microos has noticed as a critical check, or end it by passing ""."""
+        if problem:
+            kernel = self._kernel
+            time = kernel.runtime.clock.wall()
+            result = CheckResult(
+                service, name, kernel.name, "critical", problem[:MESSAGE_MAX], time
+            )
+            self._reported[service, name] = result
+        else:
+            del self._reported[service, name]
+        self._announce()
+
     def results(self) -> list[CheckResult]:
         """Return the latest result of each check."""
-        return [running.result for running in self._running]
+        return [*(running.result for running in self._running), *self._reported.values()]
 
     def _announce(self) -> None:
         health: dict[str, Health] = {}
@@ -118,6 +133,7 @@ class CheckRunner:
 
     def _update_eligibility(self) -> None:
         results = [running.result for running in self._running if running.can_be_critical]
+        results += self._reported.values()
         self._eligibility.set_checks(
             critical=[each.service for each in results if each.state == "critical"],
             unknown=[each.service for each in results if each.state == "unknown"],

@@ -278,6 +278,7 @@ def many_groups(log: Log, n: int) -> list[Any]:
         group.CommitOffsets("n0000", 0, 1, (progress,), (), errors, letters),
         group.ReportFailures("n0000", tuple(group.BrokerFailure(each, 1) for each in errors), ()),
         group.DeleteGroup("n0001"),
+        group.RemoveConsumers(tuple(map(SessionId, range(n)))),
     ]
 
 

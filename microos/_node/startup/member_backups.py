@@ -19,7 +19,7 @@ class MemberBackups:
 
     def backup(self, timeout: float, **options: bool) -> bytes:
         with self._connect(timeout) as client, client.stream("backup", **options) as pieces:
-            return b"".join(pieces)
+            return b"".join(piece for piece in pieces if isinstance(piece, bytes))
 
     def restore(self, data: bytes, timeout: float, **options: bool) -> None:
         with self._connect(timeout) as client:

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
+from microos._base.types import SessionId
 from microos.discovery._eligibility import Standing
 from microos.event._record import PARTITIONS
 
@@ -127,6 +128,11 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Whether a member consumes for a registered service, and sends the events to its webhooks."""
     only_reserves: bool = False
     """Whether to create or check the group without joining it."""
+    may_replace: bool = False
+    """Whether a new group may take the place of an abandoned one, if there is no other room.
+
+    This is false only in the logs of 0.6, whose joins must be replayed as they were decided.
+    """
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -218,6 +224,12 @@ class ReportFailures(msgspec.Struct, frozen=True, array_like=True, tag=9):
     dead_letters: Annotated[tuple[NewDeadLetter, ...], msgspec.Meta(max_length=1)] = ()
 
 
+class RemoveConsumers(msgspec.Struct, frozen=True, array_like=True, tag=10):
+    """Remove the consumers whose sessions the cluster doesn't have, because of a restore."""
+
+    sessions: Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSIONS_MAX)]
+
+
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of every successful command."""
 
@@ -227,8 +239,12 @@ class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The positions for which a `ResolveFailing` or `ResolveDeadLetters` took effect."""
     discarded: int = 0
     """The number of dead letters that a `DiscardDeadLetters` skipped."""
+    replaced: str = ""
+    """The abandoned group that was deleted to make room for a new one."""
 
 
 OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters
 
-Command = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures | DeleteGroup | OperatorCommand
+ConsumerCommand = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures
+
+Command = ConsumerCommand | OperatorCommand | DeleteGroup | RemoveConsumers

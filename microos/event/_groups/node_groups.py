@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from microos._base import limits
 from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric import Counter
@@ -21,14 +22,16 @@ from microos.discovery._eligibility import Eligibility
 from microos.errors import (
     MicroosError,
 )
+from microos.event._groups.commands import RemoveConsumers
 from microos.event._groups.state_machine import GroupChanged, GroupStateMachine
-from microos.event._groups.subscriber import RETRY_DELAY, ConsumerContext, GroupConsumer
+from microos.event._groups.subscriber import RETRY_DELAY, TIMEOUT, ConsumerContext, GroupConsumer
 from microos.event._log.chunk import EventChunk
 from microos.event._record import (
     EventRecord,
 )
 from microos.event._store import EventStore
 from microos.raft.composite import StateMachineRestored
+from microos.raft.diagnostics import BecameLeader
 
 ACCESS_CHECK_INTERVAL = 5.0
 """Seconds between checks that this node can read new events."""
@@ -43,6 +46,7 @@ class ConsumerGroups:
     Args:
         name: The name of this node.
         publish_dead_letter: Stores the record of a dead letter, and returns its position.
+        report_refusal: See `ConsumerContext`.
     """
 
     def __init__(
@@ -53,6 +57,7 @@ class ConsumerGroups:
         name: str,
         publish_dead_letter: Callable[[EventRecord], Awaitable[int]],
         eligibility: Eligibility,
+        report_refusal: Callable[[str, str, str], None],
     ) -> None:
         self.eligibility = eligibility
         self.kernel = kernel
@@ -72,7 +77,9 @@ class ConsumerGroups:
             consumer_numbers=itertools.count(1),
             publish_dead_letter=publish_dead_letter,
             report_expired=self.report_expired,
+            report_refusal=report_refusal,
         )
+        kernel.telemetry.subscribe(BecameLeader, self._on_elected)
         self._is_watching = False
         self._expired_counter = Counter(
             "microos_events_expired",
@@ -88,21 +95,45 @@ class ConsumerGroups:
             ):
                 consumer.notify()
 
+    def _on_elected(self, event: BecameLeader) -> None:
+        self.kernel.tasks.spawn(self._remove_orphans)
+
+    async def _remove_orphans(self) -> None:
+        """Remove the consumers that a backup has brought back without their sessions.
+
+        Only the end of its session removes a dead consumer, so these would keep their partitions
+        forever. Every restore is followed by an election, and so is the upgrade of a cluster that
+        0.6 has restored. A session's ID is never reused, so this can't hit a live consumer.
+        """
+        log = self.kernel.log
+        clock = self.kernel.runtime.clock
+        while log.leads():
+            try:
+                group = await log.wait_member(clock.now() + TIMEOUT)
+                await group.barrier(clock.now() + TIMEOUT)
+                orphans = self.state_machine.sessions() - group.state_machines.sessions().keys()
+                if not orphans:
+                    return
+                command = RemoveConsumers(tuple(sorted(orphans)[: limits.SESSIONS_MAX]))
+                await log.execute(GroupStateMachine, command, timeout=TIMEOUT)
+            except MicroosError:
+                await clock.sleep_until(clock.now() + RETRY_DELAY)
+
     async def wait_joined(self) -> None:
-        """Wait until every consumer on this node has joined its group or been rejected."""
+        """Wait until every consumer on this node has joined its group, or is standing by."""
         for consumer in self._with_handlers():
             await consumer.has_joined.wait()
 
     def _with_handlers(self) -> list[GroupConsumer]:
         return [each for each in self.consumers if not each.is_forwarding]
 
-    def waiting(self) -> list[str]:
-        """Return the names of the handlers that haven't joined their group yet."""
-        return [
-            consumer.declared.name
-            for consumer in self._with_handlers()
-            if not consumer.has_joined.is_set()
-        ]
+    def why_not_joined(self) -> str:
+        """Return what `wait_joined` is waiting for and what to do, or an empty string."""
+        for consumer in self._with_handlers():
+            if not consumer.has_joined.is_set():
+                advice = consumer.refusal or "increase the timeout, or check the log for warnings"
+                return f"{consumer.declared.name} has not joined its consumer group; {advice}"
+        return ""
 
     async def _watch(self) -> None:
         """Stall this node's consumers whenever it is unable to read new events."""

@@ -22,6 +22,11 @@ of an account, so stricter rules apply. No other service may join it, and it can
 the service that the group is named after. Each registered service is also limited in its number of
 groups and wildcards.
 
+A group outlives its consumers, because nothing tells a job that runs once a month from a service
+that has been retired. But an application that names a group after each of its pods would then
+use up all the room, and no new handler could ever start. So a new group that finds no room replaces
+the one that has been without consumers the longest, if that is at least `ABANDONED_AFTER`.
+
 This state machine never accesses the events themselves, so consumer groups work with any event
 store. Its commands are in `commands.py`, and `failures.py` tracks failed events.
 """
@@ -49,6 +54,7 @@ from microos.event._groups.commands import (
     LeaveGroup,
     OperatorCommand,
     PartitionProgress,
+    RemoveConsumers,
     ReportFailures,
     ResolveDeadLetters,
     ResolveFailing,
@@ -65,6 +71,9 @@ from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import RoutineEntry, TypedStateMachine
 
 NUMBER = 4
+
+ABANDONED_AFTER = 7 * 86_400 * 1_000_000
+"""Microseconds of log time, which stands still while the cluster is off. Kafka waits as long."""
 
 _UNTIL_ACKNOWLEDGED = 1 << 32
 """An `Intervention.attempts` that no event can exceed."""
@@ -117,6 +126,8 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """Unused. It keeps the later fields at their positions in stored data."""
     is_forwarded: bool = False
     """Whether its events go to registered instances instead of handlers."""
+    used_at: int = 0
+    """The log time at which a consumer last joined or left, or 0 if that wasn't recorded."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -181,6 +192,7 @@ class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[str, ConsumerGroup] = {}
     failures: dict[str, FailuresSnapshot] = {}
     audit: AuditSnapshot = AuditSnapshot()
+    timed_since: int | None = None
 
 
 def _is_named_after(group: str, service: str) -> bool:
@@ -194,28 +206,29 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     name = "consumer groups"
 
     def __init__(self) -> None:
+        # 0.6 didn't record `used_at`. Each member replays a different part of its log, so they
+        # would disagree if they filled it in. They all begin with the first join that 0.6 can't
+        # have sent, and this is the log time of that join.
+        self._timed_since: int | None
         self.load(_GroupSnapshot())
 
     def execute(
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> GroupCommandApplied:
         """Apply one command from an open session. Cost: O(consumers in the group)."""
+        if isinstance(command, RemoveConsumers):
+            # The backup doesn't say that they crashed, so none of their events is a suspect.
+            self._remove_sessions(command.sessions, stamp, events, crashed=False)
+            return GroupCommandApplied()
         if command.group not in self.groups and not isinstance(command, JoinGroup):
             return GroupCommandApplied()  # The group has been deleted in the meantime.
 
         match command:
             case JoinGroup():
-                if command.is_forwarding:
-                    self._check_wildcards(command)
-                # A forwarded group may have to give up the name. The join then creates a new group,
-                # so this must precede the test for `is_new`.
-                self._reclaim_name(command, stamp, events)
-                is_new = command.group not in self.groups
-                self._join((session, command.consumer), command, events)
-                return GroupCommandApplied(has_created=is_new)
+                return self._join((session, command.consumer), command, stamp, events)
             case LeaveGroup():
                 consumer = (session, command.consumer)
-                self._remove(command.group, {consumer}, events)
+                self._remove(command.group, {consumer}, stamp, events)
                 return GroupCommandApplied()
             case CommitOffsets():
                 self._commit_offsets((session, command.consumer), command, events)
@@ -236,33 +249,73 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             case DiscardDeadLetters():
                 return GroupCommandApplied(discarded=self._discard(command, stamp))
 
-    def _join(self, consumer: ConsumerId, body: JoinGroup, events: list[object]) -> None:
-        group = self.groups.get(body.group)
-        if group is None:
-            group = self._create(body)
-        self._check_join(group, body)
-        if body.only_reserves:
-            return
-        state = group.consumer(consumer)
-        if state is None:  # A consumer may repeat its command.
-            state = _ConsumerState(body.node)
-            group.consumers.append((consumer, state))
-        state.fitness = body.fitness
-        group.patterns = body.patterns
-        self._rebalance(body.group, events)
-
-    def _create(self, body: JoinGroup) -> ConsumerGroup:
-        """Create a group without consumers."""
+    def _join(
+        self, consumer: ConsumerId, body: JoinGroup, stamp: CommandStamp, events: list[object]
+    ) -> GroupCommandApplied:
+        if body.may_replace and self._timed_since is None:
+            self._timed_since = stamp.time
         if body.is_forwarding:
-            self._check_group_quota(body)
-        if len(self.groups) >= limits.EVENT_GROUPS_MAX:
+            self._check_wildcards(body)
+        # A forwarded group may have to give up the name. The join then creates a new group, so this
+        # must precede the test for `is_new`.
+        self._reclaim_name(body, stamp, events)
+
+        is_new = body.group not in self.groups
+        replaced = ""
+        if is_new:
+            if body.is_forwarding:
+                self._check_group_quota(body)
+            replaced = self._make_room(body, stamp)
+            self._create(body)
+        group = self.groups[body.group]
+        self._check_join(group, body)
+        self._record_use(group, stamp)
+
+        if not body.only_reserves:
+            state = group.consumer(consumer)
+            if state is None:  # A consumer may repeat its command.
+                state = _ConsumerState(body.node)
+                group.consumers.append((consumer, state))
+            state.fitness = body.fitness
+            group.patterns = body.patterns
+            self._rebalance(body.group, events)
+        return GroupCommandApplied(has_created=is_new, replaced=replaced)
+
+    def _record_use(self, group: ConsumerGroup, stamp: CommandStamp) -> None:
+        if self._timed_since is not None:
+            group.used_at = stamp.time
+
+    def _make_room(self, body: JoinGroup, stamp: CommandStamp) -> str:
+        """Delete an abandoned group if a new one needs its place, and return its name.
+
+        Raises:
+            LimitError: If there is no room, and no group has been abandoned.
+        """
+        if len(self.groups) < limits.EVENT_GROUPS_MAX:
+            return ""
+
+        # An upgrade stops every consumer. A group that has no `used_at` may therefore be expecting
+        # them back at any moment, so its wait begins with the upgrade.
+        timed_since = stamp.time if self._timed_since is None else self._timed_since
+        unused = [
+            (max(group.used_at, timed_since), name)
+            for name, group in self.groups.items()
+            if not group.consumers
+        ]
+        used_at, name = min(unused, default=(stamp.time, ""))
+        if stamp.time - used_at < ABANDONED_AFTER:
             raise LimitError(
                 f"cannot create consumer group {body.group!r}: the limit of "
-                f"{limits.EVENT_GROUPS_MAX} groups has been reached; delete unused groups "
-                "with `microos event delete-group`",
+                f"{limits.EVENT_GROUPS_MAX} groups has been reached, and all have had a consumer "
+                "within a week; delete unused groups with `microos event delete-group`",
                 reason="count",
             )
+        self._delete(name)
+        self._audit_join(body, "delete group", name, f"abandoned, replaced by {body.group}", stamp)
+        return name
 
+    def _create(self, body: JoinGroup) -> None:
+        """Create a group without consumers."""
         # Every partition starts unowned, at the position that the first consumer has chosen.
         partitions = [
             GroupPartition(PartitionProgress(number, body.position)) for number in range(PARTITIONS)
@@ -278,7 +331,6 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         )
         self.groups[body.group] = group
         self.failures[body.group] = GroupFailures(FailuresSnapshot())
-        return group
 
     @staticmethod
     def _check_join(group: ConsumerGroup, body: JoinGroup) -> None:
@@ -329,10 +381,14 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         del self.groups[name]
         del self.failures[name]
         events.append(GroupChanged(name))
+        self._audit_join(body, "reclaim group", name, details, stamp)
+
+    def _audit_join(
+        self, body: JoinGroup, action: str, name: str, details: str, stamp: CommandStamp
+    ) -> None:
+        """Record what a join has done to another group."""
         revision = pack_position(stamp.epoch, stamp.index)
-        record = AuditRecord(
-            body.time, body.service, body.node, "reclaim group", name, details, revision
-        )
+        record = AuditRecord(body.time, body.service, body.node, action, name, details, revision)
         self.audit.append(record)
 
     def _check_group_quota(self, body: JoinGroup) -> None:
@@ -495,19 +551,30 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         Cost: O(groups + consumers).
         """
         events: list[object] = []
+        self._remove_sessions(sessions, stamp, events, crashed=True)
+        return tuple(events)
+
+    def _remove_sessions(
+        self,
+        sessions: tuple[SessionId, ...],
+        stamp: CommandStamp,
+        events: list[object],
+        *,
+        crashed: bool,
+    ) -> None:
         removed = set(sessions)
         for name, group in self.groups.items():
             consumers = {
                 (session, number) for (session, number), _ in group.consumers if session in removed
             }
             if consumers:
-                self._remove(name, consumers, events, crashed=True)
-        return tuple(events)
+                self._remove(name, consumers, stamp, events, crashed=crashed)
 
     def _remove(
         self,
         name: str,
         removed: set[ConsumerId],
+        stamp: CommandStamp,
         events: list[object],
         *,
         crashed: bool = False,
@@ -534,6 +601,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         group.consumers = [
             (consumer, state) for consumer, state in group.consumers if consumer not in removed
         ]
+        self._record_use(group, stamp)
         self._rebalance(name, events)
 
     def _rebalance(self, name: str, events: list[object]) -> None:
@@ -569,6 +637,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             return {}
         return {n: state for n, state in enumerate(group.partitions) if state.owner == consumer}
 
+    def sessions(self) -> set[SessionId]:
+        """Return the sessions of all groups' consumers."""
+        groups = self.groups.values()
+        return {SessionId(session) for group in groups for (session, _), _ in group.consumers}
+
     def failing(self, name: str) -> dict[int, tuple[UnackedEvent, FailedAttempt | None]]:
         """Return a group's failing events by position, with their errors if these are recorded.
 
@@ -599,10 +672,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
     def dump(self) -> _GroupSnapshot:
         failures = {name: each.dump() for name, each in self.failures.items()}
-        return _GroupSnapshot(self.groups, failures, self.audit.snapshot())
+        return _GroupSnapshot(self.groups, failures, self.audit.snapshot(), self._timed_since)
 
     def load(self, state: _GroupSnapshot) -> None:
         self.audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
+        self._timed_since = state.timed_since
         self.groups: dict[str, ConsumerGroup] = dict(state.groups)
         self.failures = {
             name: GroupFailures(state.failures.get(name, FailuresSnapshot()))

@@ -157,6 +157,8 @@ class ConsumerContext(NamedTuple):
     consumer_numbers: Iterator[int]
     publish_dead_letter: Callable[[EventRecord], Awaitable[int]]
     report_expired: Callable[[str, int, str], None]
+    report_refusal: Callable[[str, str, str], None]
+    """Takes a service, its handler's name, and why that can't consume, or "" once it can."""
 
 
 class LostMembership(NamedTuple):
@@ -238,10 +240,12 @@ class GroupConsumer:
         self._lost: LostMembership | None = None
         """An earlier membership whose session was lost, and which may still own partitions."""
         self.has_joined = trio.Event()
-        """Set once the consumer has joined its group, or has been rejected and logged the error."""
+        """Set once the consumer has joined its group, or waits for a reason that is harmless."""
+        self.refusal = ""
+        """Why the cluster refuses this consumer, which only an operator can change, or ""."""
 
         # What decides this consumer's number of partitions.
-        self._service, _, _ = declared.name.rpartition(".")
+        self._service, _, self._handler_name = declared.name.rpartition(".")
         self._streak = FailureStreak()
         self._reported_fitness = ConsumerFitness()
 
@@ -328,12 +332,39 @@ class GroupConsumer:
                 if not isinstance(error, UnavailableError) and str(error) != rejection:
                     rejection = str(error)  # Log each rejection once, not on every retry.
                     self._report_failure("", rejection)
-                    self.has_joined.set()  # A rejected consumer mustn't keep the node unready.
+                if isinstance(error, RejectedError):
+                    self._on_rejected(error)
                 with self._stopping.cancels():
                     await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         self._leases.settle(self)
         if self.is_forwarding:
             self._context.consumers.remove(self)
+
+    def _on_rejected(self, error: RejectedError) -> None:
+        """Keep the node from saying that it is ready and serving, while nobody gets its events."""
+        if self.is_forwarding:
+            return  # This node only helps out, and the registration has had the same error.
+        if self._kernel.log.is_stale:
+            return  # Without a quorum, the rules that we have may be out of date.
+
+        # If a release changes a handler's topics, its consumers are rejected until the old ones
+        # have stopped, and a rollout only stops those once the new ones are ready. The service's
+        # events are being handled meanwhile, as they are if its group has too many consumers.
+        group = self._context.state_machine.groups.get(self.declared.group)
+        is_own_group = group is not None and group.service == self._service
+        if is_own_group and not isinstance(error, UnauthorizedError):
+            self._mark_joined()
+        else:
+            self._set_refusal(str(error))
+
+    def _mark_joined(self) -> None:
+        self._set_refusal("")
+        self.has_joined.set()
+
+    def _set_refusal(self, refusal: str) -> None:
+        if refusal != self.refusal:
+            self.refusal = refusal
+            self._context.report_refusal(self._service, self._handler_name, refusal)
 
     def _require_read(self) -> None:
         if not self.is_forwarding:
@@ -376,7 +407,7 @@ class GroupConsumer:
             try:
                 await self._join(session)
                 self.session = session
-                self.has_joined.set()
+                self._mark_joined()
                 await self._run_membership(core, session)
                 await self._submit(session, LeaveGroup(declared.group, self._number))
             finally:
@@ -428,6 +459,7 @@ class GroupConsumer:
         join = self._join_command(end)
         self._reported_fitness = join.fitness
         joined = await self._submit(session, join)
+        self._report_replaced(joined)
         group = self._context.state_machine.groups.get(self.declared.group)
         consumer = session.id, self._number
         if group is None or group.consumer(consumer) is None:
@@ -444,7 +476,18 @@ class GroupConsumer:
         if group is None or not group.is_forwarded or (group.service, group.patterns) != wanted:
             join = self._join_command(await self._store.end())
             command = msgspec.structs.replace(join, only_reserves=True)
-            await self._kernel.log.execute(GroupStateMachine, command, timeout=TIMEOUT)
+            reserved = await self._kernel.log.execute(GroupStateMachine, command, timeout=TIMEOUT)
+            self._report_replaced(reserved)
+
+    def _report_replaced(self, joined: GroupCommandApplied) -> None:
+        if joined.replaced:
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "event.group_replaced",
+                group=joined.replaced,
+                by=self.declared.group,
+            )
 
     def _join_command(self, end: int) -> JoinGroup:
         """Return the command to join the group, given the position of the newest event."""
@@ -474,6 +517,7 @@ class GroupConsumer:
             time=self._clock.wall(),
             fitness=self._fitness(),
             is_forwarding=self.is_forwarding,
+            may_replace=True,
         )
 
     async def _log_backlog(self, after: int, end: int) -> None:

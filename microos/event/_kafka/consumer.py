@@ -38,7 +38,7 @@ import trio
 from microos._base import limits
 from microos._base.types import SessionId
 from microos._kernel.consensus.sessions.session import NodeSession
-from microos.errors import MicroosError, UnavailableError
+from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._groups.commands import (
     CRASHES_MAX,
     BrokerFailure,
@@ -131,6 +131,10 @@ class KafkaConsumer(GroupConsumer):
     def stall(self) -> None:
         """Do nothing, because Kafka's events don't depend on this node's disk."""
 
+    def _on_rejected(self, error: RejectedError) -> None:
+        """Leave it to the log consumer, so that Kafka's state never holds up a deployment."""
+        self.has_joined.set()
+
     def _count_success(self) -> None:
         self._log_consumer._count_success()
 
@@ -146,7 +150,7 @@ class KafkaConsumer(GroupConsumer):
         await self._log_consumer.has_joined.wait()
         # The cluster decides who may use the group's name, and who is fit to consume.
         while self._log_consumer.session is None or self._log_consumer.is_passed_over:
-            self.has_joined.set()  # The log consumer has either joined, or reported its rejection.
+            self.has_joined.set()  # The log consumer has joined, or is standing by.
             await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
         try:
             for topic in self._patterns:

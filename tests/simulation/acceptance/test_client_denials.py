@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos.errors import UnauthorizedError
+from microos.errors import NoQuorumError, UnauthorizedError
 from microos.service import Service
 from microos.settings import AuthSettings
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
@@ -76,8 +76,9 @@ def test_a_wrong_client_secret_is_reported_as_the_cause_of_denials() -> None:
         await enforce(cluster)
         wrong = AuthSettings(client_id="orders", client_secret="wrong")
         await join_client(cluster, 1, auth=wrong)
-        await cluster[1].wait_ready(5.0)
 
+        with pytest.raises(NoQuorumError, match="not joined.*incorrect account name or secret"):
+            await cluster[1].wait_ready(5.0)
         with pytest.raises(UnauthorizedError, match="incorrect account name or secret"):
             await cluster[1].kv.bucket("carts", int).put("ann", 1)
 

@@ -45,6 +45,7 @@ class Group:
         **options: Any,
     ) -> None:
         self.name = name
+        self.service_name = name
         self.machines = machines
         self.runs: list[Run] = []
         self.before: Callable[[Run], Awaitable[None]] = nothing
@@ -54,7 +55,7 @@ class Group:
         self._options = options
 
     def service(self, machine: int) -> Service:
-        service = Service(self.name)
+        service = Service(self.service_name)
 
         async def handle(value: Any, event: Event[Any]) -> None:
             run = Run(machine, value, event, trio.current_time())

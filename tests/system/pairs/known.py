@@ -27,14 +27,4 @@ DEFECTS = (
         symptoms=("visitors were turned away",),
         example="gunicorn kafka postgresql pause spike",
     ),
-    Defect(
-        "a restored group waits for dead consumers",
-        needs="restore reload",
-        symptoms=(
-            *("unhandled events", "doctor reports consumer_lag", "missing payments"),
-            *("missing parcels", "missing points", "missing mails", "missing reminders"),
-            "missing refunds",
-        ),
-        example="uvicorn redis sqlite restore reload pause",
-    ),
 )

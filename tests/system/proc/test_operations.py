@@ -185,6 +185,7 @@ def test_a_lost_cluster_is_restored_into_a_new_one(nodes: Processes, tmp_path: P
 
     file = tmp_path / "monday"
     assert json.loads(written)["bytes"] == file.stat().st_size
+    assert "add --events" in json.loads(written)["omissions"][1]
     assert file.stat().st_mode & 0o777 == 0o600
     assert (a.read("orders")["value"], a.read("orders")["version"]) == (1, 1)
     follow("full-disk.md", a)

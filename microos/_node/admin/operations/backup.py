@@ -30,12 +30,13 @@ if TYPE_CHECKING:
 )
 async def backup(
     node: Node, *, events: bool = False, stale: bool = False, timeout: float
-) -> AsyncIterator[bytes]:
+) -> AsyncIterator[bytes | list[str]]:
     """Back up the cluster's durable data to a file.
 
     The command writes a consistent snapshot to FILE, containing the config and its history, the
     accounts, the policy and the durable buckets. The backup is encrypted if the cluster has a
-    secret. Locks, in-memory buckets, databases and data on external engines aren't included.
+    secret. Locks, in-memory buckets, databases and data on external engines aren't included, and
+    the command lists what it has left out.
 
     Args:
         events: Include durable events.
@@ -51,6 +52,32 @@ async def backup(
         data = await node.backup(events=events, stale=stale, timeout=timeout)
     for start in range(0, len(data), limits.MIB):
         yield data[start : start + limits.MIB]
+    yield _omissions(node, has_events=events)
+
+
+def _omissions(node: Node, *, has_events: bool) -> list[str]:
+    """Return the data that a backup of this node lacks, each with what to do about it."""
+    features = features_of(node)
+    kernel = features.kernel
+    omissions = ["in-memory buckets and locks"]
+    if not has_events:
+        omissions.append("events, dead letters and consumer offsets; add --events to include them")
+
+    if not kernel.log.is_local:
+        remedy = "an observer lacks them, so back up a voter"
+        omissions.append(f"tasks, schedules and delayed events; {remedy}")
+        if buckets := sorted(features.buckets.durable.declared.names):
+            omissions.append(f"the durable buckets {', '.join(buckets)}; {remedy}")
+
+    remedy = "back them up with that server's own tools"
+    for setting, url, _problem, _age in kernel.engines.report():
+        if setting.startswith("kv."):
+            omissions.append(f"the buckets on {url} ({setting}), even durable ones; {remedy}")
+        elif setting.startswith("event."):
+            omissions.append(f"the events and consumer offsets on {url} ({setting}); {remedy}")
+    services = node.discovery.services()
+    databases = [each.removeprefix("db.") for each in services if each.startswith("db.")]
+    return omissions + [f"the tables of the database {name}; {remedy}" for name in databases]
 
 
 class Restored(Struct):

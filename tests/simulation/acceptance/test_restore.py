@@ -1,0 +1,177 @@
+"""After a restore, all work goes on, wherever it was when the backup was taken."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+import microos
+from microos import testing
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+WORKER = 3
+RECOVERY = 90.0
+"""Seconds in which the old leases expire, and a schedule has its next tick."""
+
+
+class Application:
+    """Every kind of background work. Each hangs while `is_hanging`, and counts when it is done."""
+
+    def __init__(self) -> None:
+        self.is_hanging = True
+        self.started: set[str] = set()
+        self.done: Counter[str] = Counter()
+        self.service = service = microos.Service("shop")
+
+        @service.task(global_concurrency=1, rate=1.0)
+        async def work(name: str) -> None:
+            await self._work(name)
+
+        @service.task
+        async def undo() -> None:
+            await self._work("compensation")
+
+        @service.task
+        async def saga() -> None:
+            await microos.current_task().on_failure("undo", undo)
+            await self._work("saga")
+            raise microos.RejectedError("declined")
+
+        @service.cron("* * * * *")
+        async def tick() -> None:
+            await self._work("schedule")
+
+        @service.on("order.placed", durable=True, group="mailer")
+        async def mail(name: str) -> None:
+            await self._work(name)
+
+        self.work = work
+        self.saga = saga
+
+    async def _work(self, name: str) -> None:
+        self.started.add(name)
+        while self.is_hanging:  # noqa: ASYNC110
+            await asyncio.sleep(1.0)
+        self.done[name] += 1
+
+    async def begin(self, node: microos.Node) -> None:
+        running = await node.tasks.enqueue(self.work, "running task")
+        await node.tasks.enqueue(self.work, "queued task")
+        await node.tasks.enqueue(self.work, "dependent task", after=[running])
+        await node.tasks.enqueue(self.saga)
+        orders = node.events.topic("order.placed", str)
+        await orders.publish("running event", key="order")
+        await orders.publish("blocked event", key="order")
+        await orders.publish("delayed event", delay=RECOVERY)
+
+
+UNFINISHED = {"running task", "queued task", "dependent task", "saga", "compensation", "schedule"}
+UNFINISHED |= {"running event", "blocked event", "delayed event"}
+
+
+@pytest.mark.guarantee("what-survives-what", "Restored work")
+@pytest.mark.parametrize("disaster", ["none", "restart", "lost disks"])
+def test_work_that_was_under_way_finishes_and_new_work_does_too(disaster: str) -> None:
+    app = Application()
+
+    @testing.cluster(4, app.service, schedules=True)
+    async def scenario(nodes: testing.Cluster) -> None:
+        await nodes.leave(WORKER)
+        await nodes.open(WORKER, client=True)
+        await app.begin(nodes[0])
+        await nodes.wait_until(lambda: {"saga", "schedule"} <= app.started, 61.0)
+        await nodes.sleep(5.0)
+        backup = await nodes[0].backup(events=True)
+
+        if disaster != "none":
+            for number in range(4):
+                nodes.crash(number)
+            for number in range(4):
+                nodes.restart(number, disk=disaster == "restart")
+            await nodes.ready()
+            await nodes.sleep(30.0)
+        await nodes[nodes.leader()].restore(backup)
+        app.is_hanging = False
+
+        await nodes.ready()
+        await nodes[WORKER].tasks.enqueue(app.work, "new task")
+        new_events = [f"new event {number}" for number in range(200)]
+        await nodes[WORKER].events.topic("order.placed", str).publish_many(new_events)
+        expected = {*UNFINISHED, "new task", *new_events}
+        await nodes.sleep(RECOVERY)
+        assert expected - app.done.keys() == set()
+        (group,) = await nodes[0].events.groups()
+        assert (len(group.consumers), group.lag) == (4, 0)
+
+    scenario()
+
+
+@pytest.mark.parametrize("reader", [0, 1, WORKER])
+def test_readers_that_were_open_during_a_restore_see_new_data(reader: int) -> None:
+    latest: dict[str, Any] = {}
+
+    async def follow(name: str, items: AsyncIterator[Any]) -> None:
+        async for item in items:
+            latest[name] = item and item.value
+
+    async def write(node: microos.Node, value: int) -> None:
+        await node.config.set("limit", value)
+        await node.kv.bucket("stock", int, durable=True).put("book", value)
+        await node.kv.bucket("prices", int).put("book", value)
+        await node.events.topic("order.placed", int).publish(value)
+
+    @testing.cluster(4)
+    async def scenario(nodes: testing.Cluster) -> None:
+        await nodes.leave(WORKER)
+        await nodes.open(WORKER, client=True)
+        backup = await nodes[0].backup(events=True)
+        node = nodes[reader]
+        readers: dict[str, AsyncIterator[Any]] = {
+            "config": node.config.watch("limit"),
+            "durable": node.kv.bucket("stock", int, durable=True).watch("book"),
+            "memory": node.kv.bucket("prices", int).watch("book"),
+            "events": node.events.topic("order.placed", int).subscribe(since=0.0),
+        }
+        tasks = [asyncio.create_task(follow(*each)) for each in readers.items()]
+        for value in range(5):
+            await write(node, value)
+        await nodes.wait_until(lambda: latest == dict.fromkeys(readers, 4), 5.0)
+
+        await nodes[0].restore(backup)
+        await nodes.ready()
+        await write(node, 5)
+
+        await nodes.wait_until(lambda: latest == dict.fromkeys(readers, 5), 15.0)
+        assert await nodes[2].kv.bucket("stock", int, durable=True).get("book") == 5
+        for task in tasks:
+            task.cancel()
+
+    scenario()
+
+
+def test_a_backup_says_what_it_leaves_out() -> None:
+    settings = microos.Settings.local(raft={"voters": 1, "learners": 1})
+
+    @testing.cluster(3, settings=settings)
+    async def scenario(nodes: testing.Cluster) -> None:
+        voter = nodes.leader()
+        observer = next(number for number in range(3) if nodes.followed(number) is not None)
+        await nodes[voter].kv.bucket("stock", int, durable=True).put("book", 1)
+        await nodes.sleep(2.0)
+
+        *_, complete = await nodes.ask(voter, "backup", events=True)
+        *_, observed = await nodes.ask(observer, "backup", stale=True)
+
+        assert complete == ["in-memory buckets and locks"]
+        assert [each.partition(";")[0] for each in observed[1:]] == [
+            "events, dead letters and consumer offsets",
+            "tasks, schedules and delayed events",
+            "the durable buckets stock",
+        ]
+
+    scenario()

@@ -1,0 +1,198 @@
+"""Consumer groups in a cluster that is old, has been restored, or refuses them."""
+
+from __future__ import annotations
+
+import pytest
+
+from microos._base.codec import encode
+from microos._base.types import Index, SessionId, Term
+from microos._node.internals import features_of
+from microos.errors import LimitError, NoQuorumError
+from microos.event._groups.commands import Command, GroupCommandApplied, JoinGroup, LeaveGroup
+from microos.event._groups.node_groups import ConsumerGroups
+from microos.event._groups.state_machine import GroupStateMachine
+from microos.raft.entry import CommandStamp
+from tests.support.scenarios.events import SETTINGS, Group, joined, members
+from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.tuning import set_limits
+
+pytestmark = pytest.mark.sim
+
+DAY = 86_400.0
+LONG = 50 * DAY
+CLIENT = 1
+
+
+async def start(cluster: Cluster, group: Group) -> None:
+    cluster.deploy(CLIENT, group.service(CLIENT))
+    await cluster.open(CLIENT, client=True)
+    await cluster[CLIENT].wait_ready(30.0)
+
+
+async def come_and_go(cluster: Cluster, *groups: Group) -> None:
+    for group in groups:
+        await start(cluster, group)
+        await cluster.stop(CLIENT)
+
+
+async def let_time_pass(cluster: Cluster, seconds: float) -> None:
+    cluster.pause(0, seconds)
+    await cluster.sleep(seconds + 5.0)
+
+
+async def group_names(cluster: Cluster) -> list[str]:
+    return [group.name for group in await cluster[0].events.groups()]
+
+
+async def health(cluster: Cluster) -> tuple[str, str]:
+    endpoints = features_of(cluster[CLIENT]).health_endpoints
+    return await endpoints.ready(), await endpoints.serving()
+
+
+@pytest.mark.guarantee("durable-events", "Abandoned groups")
+def test_a_new_group_replaces_the_one_that_was_abandoned_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    set_limits(monkeypatch, EVENT_GROUPS_MAX=4)
+    running, monthly, new = Group("a", 0), Group("b", start="latest"), Group("e")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await come_and_go(cluster, monthly, Group("d"), Group("c"), monthly)
+        await let_time_pass(cluster, 30 * DAY)
+        await joined(cluster, running)
+        await cluster[0].events.topic("order.placed", int).publish(1)
+
+        for group in (new, monthly):
+            await start(cluster, group)
+            await cluster.wait_until(lambda: group.values == [1], 5.0)  # noqa: B023
+            await cluster.stop(CLIENT)
+
+        assert await group_names(cluster) == ["a", "b", "c", "e"]
+        (line,) = cluster.logged("event.group_replaced")
+        assert (line.fields["group"], line.fields["by"]) == ("d", "e")
+        audited = [(each.action, each.target) for each in cluster[0].auth.audit()]
+        assert ("delete group", "d") in audited
+
+    run_cluster(
+        scenario, 2, first=1, seeds=1, settings=SETTINGS, services=members(running), within=LONG
+    )
+
+
+@pytest.mark.guarantee("shutdown-and-readiness", "Refused groups")
+def test_a_refused_process_does_not_serve_and_downtime_abandons_no_group(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    set_limits(monkeypatch, EVENT_GROUPS_MAX=1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await come_and_go(cluster, Group("old"))
+        await let_time_pass(cluster, 6 * DAY)
+        await cluster.stop(0)
+        await cluster.sleep(30 * DAY)
+        cluster.restart(0)
+        await cluster.ready()
+
+        with pytest.raises(NoQuorumError, match=r"new\.handle has not joined.*limit of 1 groups"):
+            await start(cluster, Group("new"))
+        assert await health(cluster) == ("health check new.handle is failing",) * 2
+        findings = await cluster[0].monitor.findings()
+        assert any("delete-group" in each.problem for each in findings), findings
+
+        await cluster[0].events.delete_group("old")
+        await cluster[CLIENT].wait_ready(5.0)
+        assert await health(cluster) == ("", "")
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS, within=LONG)
+
+
+@pytest.mark.parametrize(("service", "is_ready"), [("mailer", True), ("other", False)])
+def test_only_a_services_own_next_release_may_wait_for_other_topics(
+    service: str, is_ready: bool
+) -> None:
+    old = Group("mailer", 0)
+    new = Group("mailer", topics="order.paid")
+    new.service_name = service
+
+    async def scenario(cluster: Cluster) -> None:
+        await joined(cluster, old)
+        cluster.deploy(CLIENT, new.service(CLIENT))
+        await cluster.open(CLIENT, client=True)
+        await cluster.sleep(5.0)
+
+        assert (await health(cluster) == ("", "")) is is_ready
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS, services=members(old))
+
+
+def test_a_missing_quorum_is_no_refusal() -> None:
+    group = Group("mailer")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start(cluster, group)
+        cluster.crash(0)
+
+        for _ in range(30):
+            await cluster.sleep(1.0)
+            ready, _ = await health(cluster)
+            assert ready == ""
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
+
+
+def test_the_groups_of_an_earlier_release_get_a_full_week(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_limits(monkeypatch, EVENT_GROUPS_MAX=1)
+    groups = GroupStateMachine()
+
+    def apply(day: int, command: Command) -> GroupCommandApplied:
+        stamp = CommandStamp(1, Index(day), Term(1), int(day * DAY * 1e6))
+        return groups.unwrap(groups.apply(SessionId(1), encode(command), stamp).result)
+
+    apply(1, JoinGroup("old", 1, 0))
+    apply(2, LeaveGroup("old", 1))
+    assert groups.groups["old"].used_at == 0, "a member that starts from a snapshot would disagree"
+    with pytest.raises(LimitError):
+        apply(50, JoinGroup("new", 1, 0))
+
+    for day in (100, 106):
+        groups.restore(groups.snapshot())
+        with pytest.raises(LimitError):
+            apply(day, JoinGroup("new", 1, 0, may_replace=True))
+    assert apply(107, JoinGroup("new", 1, 0, may_replace=True)).replaced == "old"
+
+
+def test_a_group_that_an_earlier_restore_has_left_stuck_recovers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stuck, retired = Group("stuck", 0), Group("retired")
+
+    async def restart(cluster: Cluster) -> None:
+        await cluster.stop(0)
+        cluster.restart(0)
+        await cluster.ready()
+
+    async def do_nothing(self: ConsumerGroups) -> None: ...
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start(cluster, retired)
+        backup = await cluster[0].backup(events=True)
+        await cluster.stop(CLIENT)
+        await restart(cluster)
+        await cluster.sleep(10.0)
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(ConsumerGroups, "_remove_orphans", do_nothing)
+            await cluster[0].restore(backup)
+            await cluster[0].events.topic("order.placed", int).publish_many(range(100))
+            await cluster.sleep(30.0)
+        assert len(stuck.values) < 100
+
+        await restart(cluster)
+
+        await cluster.wait_until(lambda: set(stuck.values) == set(range(100)), 10.0)
+        assert all(run.event.attempt == 1 for run in stuck.runs)
+        await cluster[0].events.delete_group("retired")
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS, services=members(stuck))
