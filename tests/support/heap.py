@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from types import CodeType, FrameType, FunctionType, ModuleType
 
@@ -22,7 +22,26 @@ SIMULATOR = ("microos.testing", "microos._kernel.storage.memory", "tests.")
 
 def snapshot(node: Node) -> Counter[str]:
     """Count the objects that are reachable from a node, by the nearest attribute or task."""
-    counts: Counter[str] = Counter()
+    return Counter(holder for _, holder in _walk(node, ()))
+
+
+def strings(node: Node, without: Container[str] = ()) -> Iterator[tuple[str, str]]:
+    """Yield each string that is reachable from a node, with the nearest attribute or task.
+
+    Args:
+        without: The attributes not to follow. What they share with others is still found.
+    """
+    for value, holder in _walk(node, without, repeats=(str, bytes, bytearray)):
+        if isinstance(value, str):
+            yield value, holder
+        elif isinstance(value, bytes | bytearray):
+            yield value.decode("latin-1"), holder
+
+
+def _walk(
+    node: Node, without: Container[str], repeats: tuple[type, ...] = ()
+) -> Iterator[tuple[object, str]]:
+    """Yield each object once, or once for every reference if its type is in `repeats`."""
     seen: dict[int, object] = {}
     # The node comes first, so that a task only counts what no attribute holds.
     tasks = _tasks(features_of(node).kernel.tasks._nursery)
@@ -30,12 +49,12 @@ def snapshot(node: Node) -> Counter[str]:
         queue: deque[tuple[object, str]] = deque([root])
         while queue:
             current, holder = queue.popleft()
-            counts[holder] += 1
+            yield current, holder
             for name, referent in _referents(current):
-                if id(referent) not in seen and not _is_outside(referent):
+                is_new = id(referent) not in seen or type(referent) in repeats
+                if is_new and (name or holder) not in without and not _is_outside(referent):
                     seen[id(referent)] = referent
                     queue.append((referent, name or holder))
-    return counts
 
 
 @contextmanager

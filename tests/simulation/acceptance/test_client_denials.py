@@ -77,7 +77,7 @@ def test_a_wrong_client_secret_is_reported_as_the_cause_of_denials() -> None:
         wrong = AuthSettings(client_id="orders", client_secret="wrong")
         await join_client(cluster, 1, auth=wrong)
 
-        with pytest.raises(NoQuorumError, match="not joined.*incorrect account name or secret"):
+        with pytest.raises(NoQuorumError, match=r"not joined.*incorrect account name or secret"):
             await cluster[1].wait_ready(5.0)
         with pytest.raises(UnauthorizedError, match="incorrect account name or secret"):
             await cluster[1].kv.bucket("carts", int).put("ann", 1)

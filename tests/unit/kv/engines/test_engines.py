@@ -157,6 +157,14 @@ async def test_a_write_that_times_out_in_the_queue_is_never_sent(
         assert await bucket.get_many(["first", "queued"]) == {"first": 1}
 
 
+async def test_a_backup_says_that_it_lacks_the_buckets_on_an_engine(redis_url: str) -> None:
+    async with opened({"backends": {"carts": private(redis_url)}}) as node:
+        omissions = await admin(node, "backup", events=True)
+
+    assert omissions[1].startswith("the buckets on redis://")
+    assert "kv.backends['carts']" in omissions[1]
+
+
 async def test_a_full_memcached_rejects_only_the_values_that_do_not_fit() -> None:
     with running_cache("memcached", "-M", "-m", "8", "-I", "1m") as server:
         async with opened({"backend": server.url}) as node:
