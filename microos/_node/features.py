@@ -347,7 +347,7 @@ def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
         from microos.kv._engines.bucket import BucketEngines
 
         engines = BucketEngines(kernel, ring_store)
-    durable_store = DurableStore(kernel)
+    durable_store = DurableStore(kernel, lambda name: buckets.is_external(name))
 
     losses = DataLossReporter(kernel, ring_store)
     if ring_store.mirror is not None:

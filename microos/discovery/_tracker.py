@@ -78,6 +78,8 @@ class _TrackedInstance:
     renewed_at: float
     wanted_at: float
     """The last time at which the instance didn't look abandoned."""
+    critical_since: float
+    """Since when this tracker has watched the instance be critical."""
     is_committing: bool = False
 
 
@@ -149,7 +151,7 @@ class RegistrationTracker:
             self._tracked.pop(key, None)
         elif key not in self._tracked or self._tracked[key].revision != registration.revision:
             now = self._clock.now()
-            self._tracked[key] = _TrackedInstance(registration.revision, now, now)
+            self._tracked[key] = _TrackedInstance(registration.revision, now, now, now)
             if not self._is_sweeping:
                 self._is_sweeping = True
                 self._kernel.tasks.on_start(self._keep_sweeping)
@@ -291,6 +293,7 @@ class RegistrationTracker:
                 for tracked in self._tracked.values():
                     tracked.renewed_at = now
                     tracked.wanted_at = now
+                    tracked.critical_since = now
             else:
                 self._sweep(now)
         self._is_sweeping = False
@@ -309,8 +312,11 @@ class RegistrationTracker:
             is_dispensable = registration.ttl or registration.service in reachable_services
             is_abandoned = registration.state == "critical" and is_dispensable
             # From here, a region that is cut off looks as if its instances had died. We wait for
-            # it, but not forever, because it may have been shut down.
-            if is_abandoned and self._clock.wall() - registration.since < OUTAGE_MAX:
+            # it, but not forever, because it may have been shut down. Our own downtime doesn't
+            # count, or the region that starts last after a long one would lose its instances.
+            if registration.state != "critical":
+                tracked.critical_since = now
+            if is_abandoned and now - tracked.critical_since < OUTAGE_MAX:
                 is_abandoned = _region_of(registration) not in silent_regions()
             if registration.declarers:
                 stopped = self._stopped_declarers(registration, now - tracked.renewed_at)

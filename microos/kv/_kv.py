@@ -138,8 +138,9 @@ class Kv(Handle):
     ) -> Bucket[Any]:
         """Return a handle to a bucket. This performs no I/O, and buckets need not be created first.
 
-        A bucket is either durable or in-memory. The first write to a durable bucket permanently
-        reserves the bucket's name. Operations raise `RejectedError` with the reason `bucket_kind`
+        A bucket is either durable or in-memory. The first write to a durable bucket reserves the
+        bucket's name, until the bucket is empty and the cluster needs room for more than 10,000
+        names. Operations raise `RejectedError` with the reason `bucket_kind`
         if you use a reserved name without `durable=True`, or if you pass `durable=True` for a
         bucket that already contains in-memory keys. They raise `RejectedError` with the reason
         `no_data_dir` if the bucket is durable but the voters have no data directory.

@@ -20,7 +20,7 @@ import msgspec
 
 from microos._base.codec import Decoder, encode, encode_in_order
 from microos._base.platform import resident_memory
-from microos._base.telemetry.durations import FAILED, REJECTED, SHED
+from microos._base.telemetry.durations import FAILED, REJECTED, SERIES_TTL, SHED, SpanDurations
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.telemetry.process_metrics import cpu_time
 from microos._base.telemetry.span import CANCELLED
@@ -180,8 +180,10 @@ class History(Handle):
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._points = PointStore()
-        self._tracked_names: dict[str, set[str]] = {"rpc": set(), "http": set()}
-        """The endpoints (`rpc`) and the routes (`http`) whose calls are counted individually."""
+        self._tracked_names: dict[str, dict[str, float]] = {"rpc": {}, "http": {}}
+        """The endpoints (`rpc`) and the routes (`http`) whose calls are counted individually, each
+        with the time of its last call.
+        """
         self._catalog = catalog
 
         self._batches: deque[HistoryBatch] = deque(maxlen=POINTS)
@@ -251,6 +253,7 @@ class History(Handle):
             left = SAMPLE_INTERVAL - self._clock.wall() % SAMPLE_INTERVAL
             await self._clock.sleep_until(self._clock.now() + left)
             self._sample()
+            self._forget_unused_names()
             if not self._kernel.starvation.is_chronic:
                 await self._store()
             elif self._clock.wall() % BUSY_STORE_INTERVAL < SAMPLE_INTERVAL:
@@ -342,6 +345,17 @@ class History(Handle):
         self._points.point_at(midpoint).add(point)
         self._add_to_batch(start_of(midpoint, LENGTHS[0]), point)
 
+    def _forget_unused_names(self) -> None:
+        """Drop the series and the names of what is no longer called, to make room for new ones."""
+        now = self._clock.now()
+        for metric in list(self._kernel.telemetry.metrics.by_name.values()):
+            if isinstance(metric, SpanDurations):
+                metric.expire(now)
+        for kind, names in self._tracked_names.items():
+            self._tracked_names[kind] = {
+                name: called_at for name, called_at in names.items() if now < called_at + SERIES_TTL
+            }
+
     def _forget_former_callees(self) -> None:
         """Remove the series of the attempts that were sent to nodes that are long gone.
 
@@ -374,10 +388,10 @@ class History(Handle):
         if kind == "handler":
             return service_of(name)
         names = self._tracked_names.get(kind)
-        if names is not None and name not in names:
-            if len(names) >= NAMES_MAX:
+        if names is not None:
+            if name not in names and len(names) >= NAMES_MAX:
                 name = OVERFLOW
-            names.add(name)
+            names[name] = self._clock.now()
         if kind == "http":
             service = self._kernel.telemetry.recorder.service
             return f"{service or application_of(self._kernel.name)} {name}"

@@ -39,6 +39,7 @@ from microos.metrics._reports import (
     STORED_FACTOR,
     MetricReport,
     MetricSets,
+    SeriesKey,
     SeriesSet,
     cumulative,
     downscale,
@@ -52,7 +53,9 @@ DIRECTORY = "directory"
 """The directory's key. The other keys are instance labels, which contain a slash."""
 
 TTL = 7 * 86400.0
-"""Seconds for which the counts of a group are kept after its last process has exited."""
+"""Seconds for which the counts of a group are kept after its last process has exited, and
+those of one of the platform's series after the last process that had it.
+"""
 
 GOSSIP_DELAY = 30.0
 """Seconds for which a new process is presumed alive although this node hasn't heard of it."""
@@ -90,6 +93,8 @@ class LabelHolder(msgspec.Struct, frozen=True, array_like=True):
 LedgerDirectory = dict[str, list[LabelHolder]]
 """The processes of each label, the current one last."""
 
+_MissingSince = dict[str, dict[SeriesKey, float]]
+
 _ProcessTest = Callable[[LabelHolder], bool]
 
 
@@ -100,6 +105,11 @@ def _is_news(reported: SeriesSet, stored: SeriesSet | None) -> bool:
     if reported.sequence < stored.sequence:
         return False  # Reports can overtake each other, and an older one would look like a reset.
     return reported.series != stored.series
+
+
+def _is_platform_histogram(metric: SeriesSet) -> bool:
+    """Return whether a metric's series expire, because their labels name endpoints and the like."""
+    return metric.kind == "histogram" and metric.name.startswith("microos_")
 
 
 class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
@@ -113,6 +123,8 @@ class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
     """The processes whose final report is part of `exited`."""
     written: float = 0.0
     """When the record was stored, as Unix time."""
+    missing_since: _MissingSince = {}
+    """By metric, the Unix time since which no process has reported each series that can expire."""
 
     def with_report(self, reporter: str, metrics: MetricSets) -> "LedgerTotals":
         """Return the record with a process's newer values, or itself if there are none."""
@@ -131,11 +143,17 @@ class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
             if before is None:
                 new_entry[key] = metric
             else:
-                # A series that the application has removed keeps its count.
-                new_entry[key] = replace(metric, series=before.series | metric.series)
                 # If the application has reset a series, its earlier count moves to `exited`, so
                 # that the label's total doesn't go back.
-                if lost := lost_to_reset(before, metric):
+                lost = lost_to_reset(before, metric)
+                if _is_platform_histogram(metric):
+                    # So does the count of an idle series that the process has dropped. If it came
+                    # back with as high a count, it wouldn't look like a reset.
+                    lost |= {k: v for k, v in before.series.items() if k not in metric.series}
+                    new_entry[key] = metric
+                else:  # A series that the application has removed keeps its count.
+                    new_entry[key] = replace(metric, series=before.series | metric.series)
+                if lost:
                     exited = sum_metrics([exited, {key: replace(metric, series=lost)}])
 
         entries = dict(self.entries)
@@ -170,23 +188,58 @@ class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
             return {key: metric for key, metric in metrics.items() if key not in keys}
 
         entries = {reporter: prune(metrics) for reporter, metrics in self.entries.items()}
-        return replace(self, exited=prune(self.exited), entries=entries)
+        missing = {key: each for key, each in self.missing_since.items() if key not in keys}
+        return replace(self, exited=prune(self.exited), entries=entries, missing_since=missing)
+
+    def without_expired_series(
+        self, reports: Collection[MetricReport], now: float
+    ) -> "LedgerTotals":
+        """Return the record without the platform's series that nobody has reported for `TTL`.
+
+        Args:
+            reports: Those of the label's processes, which may be limited to some metrics. If there
+                are none, the label is vacant.
+        """
+        missing_since: _MissingSince = {}
+        for part in (self.exited, *self.entries.values()):
+            for key, metric in part.items():
+                if not _is_platform_histogram(metric):
+                    continue
+                before = self.missing_since.get(key, {})
+                current = [each.metrics[key].series for each in reports if key in each.metrics]
+                if reports and not current:
+                    missing_since[key] = before
+                    continue
+                for series in metric.series:
+                    if not any(series in each for each in current):
+                        missing_since.setdefault(key, {})[series] = before.get(series, now)
+
+        def is_kept(key: str, series: SeriesKey) -> bool:
+            return now < missing_since.get(key, {}).get(series, now) + TTL
+
+        return replace(self._with_only(is_kept), missing_since=missing_since)
 
     def with_only_callees(self, known: Collection[str]) -> "LedgerTotals":
         """Return the record without the attempts that were sent to nodes other than `known`."""
 
+        def is_kept(key: str, series: SeriesKey) -> bool:
+            _suffix, labels = series
+            return key != _ATTEMPTS or dict(labels).get("callee_instance") in known
+
+        return self._with_only(is_kept)
+
+    def _with_only(self, is_kept: Callable[[str, SeriesKey], bool]) -> "LedgerTotals":
+        """Return the record with only some series of the platform's histograms."""
+
         def prune(metrics: MetricSets) -> MetricSets:
-            attempts = metrics.get(_ATTEMPTS)
-            if attempts is None:
-                return metrics
-            series = {
-                (suffix, labels): value
-                for (suffix, labels), value in attempts.series.items()
-                if dict(labels).get("callee_instance") in known
-            }
-            if len(series) == len(attempts.series):
-                return metrics  # `_TotalsCodec` recognizes an unchanged part by its identity.
-            return metrics | {_ATTEMPTS: replace(attempts, series=series)}
+            pruned = {}
+            for key, metric in metrics.items():
+                if _is_platform_histogram(metric):
+                    series = {k: v for k, v in metric.series.items() if is_kept(key, k)}
+                    if len(series) < len(metric.series):
+                        pruned[key] = replace(metric, series=series)
+            # `_TotalsCodec` recognizes an unchanged part by its identity.
+            return metrics | pruned if pruned else metrics
 
         entries = {reporter: prune(metrics) for reporter, metrics in self.entries.items()}
         return replace(self, exited=prune(self.exited), entries=entries)
@@ -206,6 +259,7 @@ class _EncodedTotals(msgspec.Struct, frozen=True, array_like=True):
     entries: dict[str, Raw]
     closed: tuple[str, ...]
     written: float
+    missing_since: _MissingSince = {}
 
 
 _decode_directory: Decoder[LedgerDirectory] = Decoder(LedgerDirectory)
@@ -234,7 +288,7 @@ class _TotalsCodec:
         self._parts = [decode_part(raw) for raw in (record.exited, *record.entries.values())]
         exited, *parts = (metrics for _, metrics in self._parts)
         entries = dict(zip(record.entries, parts, strict=True))
-        return LedgerTotals(exited, entries, record.closed, record.written)
+        return LedgerTotals(exited, entries, record.closed, record.written, record.missing_since)
 
     def encode(self, counts: LedgerTotals) -> bytes:
         def encode_part(metrics: MetricSets) -> tuple[Raw, MetricSets]:
@@ -246,7 +300,9 @@ class _TotalsCodec:
         self._parts = [encode_part(each) for each in (counts.exited, *counts.entries.values())]
         exited, *parts = (raw for raw, _ in self._parts)
         entries = dict(zip(counts.entries, parts, strict=True))
-        return encode_in_order(_EncodedTotals(exited, entries, counts.closed, counts.written))
+        return encode_in_order(
+            _EncodedTotals(exited, entries, counts.closed, counts.written, counts.missing_since)
+        )
 
 
 def _directory_from(data: bytes | None) -> LedgerDirectory:
@@ -379,8 +435,9 @@ class MetricLedger:
             nonlocal last_attempt
             stored = codec.decode(data) if data else LedgerTotals()
             updated = _with_reports(stored, reduced_reports)
-            # Without these two limits, the record would grow as processes come and go.
+            # Without these limits, the record would grow as processes and endpoints come and go.
             trimmed = updated.without_stale_entries().with_only_callees(callees)
+            trimmed = trimmed.without_expired_series(reduced_reports, self._clock.wall())
             last_attempt = replace(trimmed, written=self._clock.wall())
             return self._encode_within_limit(last_attempt, codec)
 
@@ -432,7 +489,8 @@ class MetricLedger:
             label = labels[report.reporter]
             counts = snapshot.counts.get(label, LedgerTotals())
             metrics = downscale(cumulative(report.metrics), STORED_FACTOR)
-            if counts.with_report(report.reporter, metrics) is not counts:
+            # A renewal needs the report even if it has no news, or its series would seem unused.
+            if label in due or counts.with_report(report.reporter, metrics) is not counts:
                 due.setdefault(label, []).append(replace(report, metrics=metrics))
         return due
 

@@ -9,6 +9,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.security.access import Text
+from microos._kernel.consensus.retention import ClockReading
 from microos.discovery._eligibility import Standing
 from microos.task._record import (
     Number,
@@ -297,6 +298,14 @@ class AdvanceTasks(msgspec.Struct, frozen=True, array_like=True, tag=2):
     limits: TaskLimits
     suspected: tuple[Number, ...] = ()
     """The sessions of the workers that gossip doesn't consider alive."""
+    reviews_schedules: bool = False
+    """Only false in the logs of 0.6, which forgot a schedule 30 days after its next tick."""
+
+
+class ExpireTasks(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Remove the tasks that have finished more than `result_ttl` ago."""
+
+    reading: ClockReading
 
 
 class SettleDelayedEvents(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -306,7 +315,7 @@ class SettleDelayedEvents(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The keys of the events that were rejected, and when to try again."""
 
 
-Command = TaskBatch | AdvanceTasks | AdvanceSchedule | SettleDelayedEvents
+Command = TaskBatch | AdvanceTasks | AdvanceSchedule | SettleDelayedEvents | ExpireTasks
 
 Verdict = Literal[
     "done",

@@ -266,7 +266,6 @@ class TaskInspector:
         schedules = [
             self._schedule_status(name, stored)
             for name, stored in sorted(state_machine.schedules.records.items())
-            if not stored.has_expired(now)
         ]
 
         largest = table.largest_backlog()

@@ -6,6 +6,8 @@ enqueued twice. The command's sender (`_cron_ticker.py`) evaluates the expressio
 may have different time zone databases, or none.
 """
 
+from math import inf
+
 import msgspec
 
 from microos._base import limits
@@ -15,8 +17,10 @@ from microos.task._record import FINISHED, Number, UnixTime, service_of, task_ke
 from microos.task._requests import TaskRequests
 from microos.task._table import TaskTable
 
-RETENTION = 30 * 86400.0
-"""Seconds after its next tick at which a schedule that nobody runs is forgotten."""
+DAY = 86400.0
+
+UNCLAIMED_DAYS_MAX = 30
+"""A schedule is forgotten once the running cluster has found it overdue on this many days."""
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -27,9 +31,13 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     """The ID of the last task that the schedule enqueued."""
     missed: Number = 0
     overlapped: Number = 0
+    unclaimed_days: Number = 0
+    reviewed_at: UnixTime = 0.0
+    """When `unclaimed_days` last grew."""
 
-    def has_expired(self, now: float) -> bool:
-        return self.next_tick + RETENTION < now
+    @property
+    def review_at(self) -> float:
+        return max(self.next_tick, self.reviewed_at) + DAY
 
 
 class Schedules:
@@ -44,10 +52,12 @@ class Schedules:
         self._tasks = tasks
         self._requests = requests
         self.records = dict(records)
+        self._next_review: float | None = None
 
     def advance(self, command: AdvanceSchedule) -> Verdict:
         """Move a schedule's cursor, and enqueue its run if there is one."""
         name = command.name
+        self._next_review = None
         stored = self.records.get(name)
         # Of several commands that were based on the same cursor, only the first takes effect. This
         # is what keeps a tick from being enqueued twice.
@@ -65,6 +75,8 @@ class Schedules:
             cursor=command.cursor,
             next_tick=command.next_tick,
             missed=stored.missed + command.missed,
+            unclaimed_days=0,
+            reviewed_at=0.0,
         )
         run = command.run
         if run is None:
@@ -108,7 +120,34 @@ class Schedules:
             id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._entry.next_serial()}"
         return id
 
-    def remove_expired(self, now: float) -> None:
+    @property
+    def next_review(self) -> float:
+        """The Unix time at which `review` next has something to do."""
+        if self._next_review is None:  # The leader asks after every command.
+            self._next_review = min((each.review_at for each in self.records.values()), default=inf)
+        return self._next_review
+
+    def review(self, now: float) -> None:
+        """Count the days on which nobody has run a schedule, and forget it after enough of them."""
+        # After a month of downtime, every schedule is overdue before its service has had a chance
+        # to start. Forgetting it would lose the tick that it has to make up, so however much time
+        # has passed since the previous review, it counts as one day.
+        if now < self.next_review:
+            return
+        self._next_review = None
         for name, schedule in list(self.records.items()):
-            if schedule.has_expired(now):
+            if now < schedule.review_at:
+                continue
+            days = schedule.unclaimed_days + 1
+            self.records[name] = msgspec.structs.replace(
+                schedule, unclaimed_days=days, reviewed_at=now
+            )
+            if days >= UNCLAIMED_DAYS_MAX:
+                del self.records[name]
+
+    def remove_overdue(self, now: float) -> None:
+        """Forget schedules as 0.6 did, whose logs must replay to the same state."""
+        self._next_review = None
+        for name, schedule in list(self.records.items()):
+            if schedule.next_tick + UNCLAIMED_DAYS_MAX * DAY < now:
                 del self.records[name]

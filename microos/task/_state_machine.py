@@ -23,7 +23,8 @@ Invariants:
 - A task is assigned again only after its attempt has been reported, handed back or has lost its
   session. Only the attempt with the task's current fencing number can change it.
 - Only finished tasks and unneeded compensations (`_sagas.py`) are removed without being asked.
-- Only the leader's clock makes a task due. Rate limits and retention use `uptime` instead.
+- Only the leader's clock makes a task due. Rate limits use `uptime` instead, and retention
+  adds the downtime to that (`_kernel/consensus/retention.py`).
 
 Models: the queues, limits and unique jobs of Oban and River, and RQ's `depends_on`.
 """
@@ -35,6 +36,7 @@ import msgspec
 
 from microos._base.codec import encode_in_parts
 from microos._base.types import SessionId, pack_position
+from microos._kernel.consensus.retention import RetentionClock
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
 from microos.task._assigner import Assigner
@@ -47,6 +49,7 @@ from microos.task._commands import (
     Command,
     DelayEvent,
     EnqueueTask,
+    ExpireTasks,
     FinishAttempt,
     PauseWorker,
     RecordStep,
@@ -84,6 +87,7 @@ class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
     workers: WorkerTableState = msgspec.field(default_factory=WorkerTableState)
     dependencies: DependenciesState = msgspec.field(default_factory=DependenciesState)
     schedules: dict[str, ScheduleRecord] = {}
+    clock: RetentionClock | None = None
 
 
 class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
@@ -99,6 +103,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def load(self, state: _TaskSnapshot) -> None:
         self._epoch = state.epoch
         self._log_time = state.log_time
+        self.clock = state.clock
+        """Keeps the uptime, once the leader has set it."""
         self.tasks = TaskTable(state.tasks)
         self.workers = WorkerTable(state.workers)
         self.dependencies = Dependencies(state.dependencies)
@@ -127,6 +133,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             workers=self.workers.state,
             dependencies=self.dependencies.state,
             schedules=self.schedules.records,
+            clock=self.clock,
         )
 
     def snapshot_parts(self) -> Iterable[bytes]:
@@ -153,6 +160,10 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case AdvanceTasks():
                 self._entry.wall_time = command.now
                 self._advance(command)
+            case ExpireTasks():
+                self.clock = self.clock or RetentionClock.start(self.uptime, stamp)
+                self.clock.record(command.reading)
+                self.tasks.remove_outdated(self.uptime, self.clock)
             case SettleDelayedEvents():
                 self._delayed_events.settle(command)
 
@@ -183,10 +194,13 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _begin(self, stamp: CommandStamp) -> None:
         """Bring the serial number and the uptime up to the log entry that is being applied."""
         self._entry.serial = max(self._entry.serial, pack_position(stamp.epoch, stamp.index))
-        if stamp.epoch == self._epoch:
+        if self.clock is not None:
+            self.clock.advance(stamp)
+            self._entry.uptime = self.clock.time
+        elif stamp.epoch == self._epoch:
             elapsed = max(0, stamp.time - self._log_time) / 1e6  # Log time is in microseconds.
             self._entry.uptime = min(self.uptime + elapsed, TIME_MAX - 1.0)
-        else:
+        if stamp.epoch != self._epoch:
             # After a restore or a recovery, the sessions may belong to another history.
             self._epoch = stamp.epoch
             sessions = list(self.workers.state.workers)
@@ -255,8 +269,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.workers.set_suspected(command.suspected)
         self._lifecycle.release_due(command.now)
         self._outcomes.review_declined()
-        self.tasks.remove_outdated(self.uptime)
-        self.schedules.remove_expired(command.now)
+        self.tasks.remove_outdated(self.uptime, self.clock)
+        if command.reviews_schedules:
+            self.schedules.review(command.now)
+        else:
+            self.schedules.remove_overdue(command.now)
 
     # Time, and what the leader's timer waits for.
 
@@ -277,6 +294,12 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def next_due(self) -> float:
         """The Unix time at which the next task becomes due or expires."""
         return min(first_time(self.tasks.delayed_tasks), first_time(self.tasks.expiring))
+
+    def next_removal(self) -> float:
+        """Return the uptime at which `result_ttl` next ends for a task."""
+        due = self.tasks.next_removal(self.clock)
+        # The clock must be set before a task finishes, because a crash may follow immediately.
+        return min(due, TIME_MAX) if self.workers.state.workers else due
 
     @property
     def next_allowed(self) -> float:

@@ -18,6 +18,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import region_of
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.consensus.batches import BatchWriter
+from microos._kernel.consensus.retention import RetentionTimer
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.portal.front_ends import FrontEnds
@@ -106,6 +107,8 @@ class TaskStore:
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
         """When the state machine last changed, from which `uptime` extrapolates."""
+        self.retention: RetentionTimer | None = None
+        """Removes old results. Clients have none."""
         self._watchers: dict[Hashable, dict[trio.Event, None]] = {}
         """The waiting long polls, by the task key or worker session that they are waiting for."""
         self._sleepers: dict[trio.Event, Callable[[], bool]] = {}
@@ -118,6 +121,7 @@ class TaskStore:
             Decoder[TaskLookup](TaskLookup),
             Decoder[FoundTask | None](FoundTask | None),
             self._look_up,
+            prepare=self._wait_until_removed,
             is_final=lambda error: isinstance(error, RejectedError),
         )
         self._rooms = MemberQuery(
@@ -346,8 +350,14 @@ class TaskStore:
                 if not self._watchers[subject]:
                     del self._watchers[subject]
 
+    async def _wait_until_removed(self, lookup: TaskLookup, deadline: float) -> None:
+        if self.retention is not None:
+            await self.retention.wait_until_removed()
+
     def _on_event(self, event: object) -> None:
         self._changed_at = self._clock.now()
+        if self.retention is not None:
+            self.retention.applied()
         subjects: Iterable[Hashable] = self._watchers  # A snapshot may have changed anything.
         if isinstance(event, TasksChanged):
             subjects = (*event.finished, *event.workers)

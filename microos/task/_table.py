@@ -22,6 +22,7 @@ import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
+from microos._kernel.consensus.retention import RetentionClock
 from microos.task._commands import TaskLimits
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._record import (
@@ -347,26 +348,29 @@ class TaskTable:
             self.state.forgotten_at = now
             self.state.forgotten_age = age
 
-    @property
-    def next_removal(self) -> float:
-        """When `result_ttl` next ends for a task, on the state machine's uptime."""
+    def next_removal(self, clock: RetentionClock | None) -> float:
+        """Return when `result_ttl` next ends for a task, on the state machine's uptime."""
+        ttl = self.state.limits.result_ttl
         oldest = min(
             first_time(self._finished.completed),
             first_time(self._finished.failed),
             self._own_ids.oldest_time,
-            self._generated_ids.oldest_time,
         )
-        return oldest + self.state.limits.result_ttl
+        due = oldest + ttl if clock is None else clock.when_aged(oldest, ttl)
+        return min(due, self._generated_ids.oldest_time + ttl)
 
-    def remove_outdated(self, now: float) -> None:
+    def remove_outdated(self, now: float, clock: RetentionClock | None) -> None:
         """Forget the tasks that finished more than `result_ttl` ago."""
-        cutoff = now - self.state.limits.result_ttl
+        ttl = self.state.limits.result_ttl
+        cutoff = now - ttl if clock is None else clock.cutoff(ttl)
         for index in (self._finished.completed, self._finished.failed):
             for key in keys_until(index, cutoff, REMOVALS_MAX):
                 self.remove(key)
-        for ids in (self._own_ids, self._generated_ids):
+        # Downtime doesn't count for the generated IDs, which include the receipts for an outbox's
+        # rows. A relay that stopped before it had deleted a row would enqueue that task again.
+        for ids, until in ((self._own_ids, cutoff), (self._generated_ids, now - ttl)):
             for _ in range(REMOVALS_MAX):
-                if ids.oldest_time > cutoff:
+                if ids.oldest_time > until:
                     break
                 ids.remove_oldest()
 

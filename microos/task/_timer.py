@@ -2,8 +2,8 @@
 
 The state machine has neither a clock nor a failure detector. The leader sends it `AdvanceTasks`
 when a task becomes due, expires or is up for review, when a rate limit or a backoff allows the next
-start, when a result has been kept long enough, and when gossip changes its mind about a worker. An
-idle queue causes no commands.
+start, when a schedule is a day overdue, and when gossip changes its mind about a worker. It sends
+`ExpireTasks` when a result has been kept long enough. An idle queue causes no commands.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from microos._base.backoff import Backoff
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.types import BootId, NodeId, SessionId
+from microos._kernel.consensus.retention import ClockReading, RetentionTimer
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.raft.diagnostics import BecameLeader
-from microos.task._commands import AdvanceTasks, TaskLimits
+from microos.task._commands import AdvanceTasks, ExpireTasks, TaskLimits
 from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore, no_worker_message
 from microos.task._table import first_time
@@ -34,9 +35,6 @@ SLEEP_MIN = 0.001
 
 SLEEP_MAX = 60.0
 """The longest sleep in seconds, because the timer misses clock steps and a laptop's sleep."""
-
-REMOVAL_SLACK = 1.0
-"""Seconds for which outdated tasks may linger, so that one command removes many of them."""
 
 WARNING_INTERVAL = 600.0
 """The minimum number of seconds between two warnings about the same problem."""
@@ -102,6 +100,13 @@ class TaskTimer:
         self._kernel.telemetry.subscribe(BecameLeader, self._on_elected)
         self._kernel.members.on_change(self._on_members_changed)
         self._kernel.tasks.on_start(self._run)
+        state_machine = self._state_machine
+        self._store.retention = RetentionTimer(
+            self._kernel, lambda: state_machine.clock, state_machine.next_removal, self._expire
+        )
+
+    async def _expire(self, reading: ClockReading) -> None:
+        await self._kernel.log.execute(TaskStateMachine, ExpireTasks(reading), timeout=TIMEOUT)
 
     def _on_elected(self, event: BecameLeader) -> None:
         self._is_new_leader = True
@@ -169,11 +174,11 @@ class TaskTimer:
             return 0.0
         if state_machine.workers.suspected != self._suspected():
             return 0.0
-        # Due times are on the wall clock, whereas rate limits and retention are on the uptime.
-        next_removal = state_machine.tasks.next_removal + REMOVAL_SLACK
+        # Due times are on the wall clock, whereas rate limits are on the uptime.
         next_review = first_time(state_machine.tasks.under_review)
-        next_uptime = min(state_machine.next_allowed, next_removal, next_review)
-        until_due = state_machine.next_due - self._clock.wall()
+        next_uptime = min(state_machine.next_allowed, next_review)
+        next_due = min(state_machine.next_due, state_machine.schedules.next_review)
+        until_due = next_due - self._clock.wall()
         return min(until_due, next_uptime - self._store.uptime())
 
     def _suspected(self) -> tuple[int, ...]:
@@ -190,7 +195,9 @@ class TaskTimer:
         return (owner.node_id, owner.boot) not in self._alive
 
     async def _advance(self) -> None:
-        command = AdvanceTasks(self._clock.wall(), self._limits, self._suspected())
+        command = AdvanceTasks(
+            self._clock.wall(), self._limits, self._suspected(), reviews_schedules=True
+        )
         with self._kernel.telemetry.recorder.span(INTERNAL, "task.schedule"):
             await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
         self._is_new_leader = False

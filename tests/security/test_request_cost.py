@@ -285,7 +285,8 @@ def many_keys(log: Log, n: int) -> list[Any]:
     keys = [f"bucket\0{name}".encode() for name in names(n)]
     write = kv.DurableWrite(tuple((key, encode(0)) for key in keys))
     log.fill([write, *map(kv.DeclareDurableBucket, names(n))])
-    return [write, kv.DurableIncrement(keys[0], 1, 0, False), kv.DeclareDurableBucket("new")]
+    changes = [kv.DeclareDurableBucket("new"), kv.ReleaseDurableBuckets(tuple(names(n)))]
+    return [write, kv.DurableIncrement(keys[0], 1, 0, False), *changes]
 
 
 def many_accounts(log: Log, n: int) -> list[Any]:
@@ -366,7 +367,7 @@ EXEMPT = {
         AdvanceTasks CheckpointSession DataLoss DiscardChunks DurableTick ExpireSessions FenceSlots
         PausePublishing PauseRing ProposeRingEpoch RaiseClusterVersion RecordWallClock RemoveOrphan
         ReplacedHistory RestoreRing ResumeRing ResumeTtlClock SettleDelayedEvents SettleSlots
-        UpdateDataHolders UpdateInventory
+        ExpireEvents ExpireTasks UpdateDataHolders UpdateInventory
     """,
     "it only touches tables whose size has a limit of its own": """
         AddPeering AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode

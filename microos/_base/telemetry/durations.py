@@ -68,6 +68,12 @@ BATCH_SIZE = 1024
 LOCK_TIMEOUT = 0.5
 """Seconds that the node waits for an application's thread to finish merging a batch."""
 
+SERIES_TTL = 86_400.0
+"""Seconds without an operation after which a process drops a series. The ledger keeps its count.
+
+Endpoints, topics and buckets come and go, and would otherwise leave no series for the new ones.
+"""
+
 INTERNAL_BUCKET = " microos."
 """Marks the span name of an operation on one of the platform's buckets, as in `get microos.traces`.
 
@@ -137,16 +143,19 @@ class _EncodedSeries(HistogramSeries):
     takes tens of microseconds.
     """
 
-    __slots__ = ("_encoded",)
+    __slots__ = ("_encoded", "idle_since")
     _encoded: bytes
 
     def __init__(self) -> None:
+        self.idle_since: float | None = None
+        """The first time at which `expire` has seen the current values."""
         self.reset()
 
     def observe(self, value: float) -> None:
         raise TypeError("use `SpanDurations.add`, which also feeds the call history")
 
     def merge(self, batch: Distribution) -> None:
+        self.idle_since = None
         while True:
             before = self._encoded
             total = _decode_distribution(before)
@@ -282,6 +291,25 @@ class SpanDurations(Histogram):
         with self._locked(LOCK_TIMEOUT):
             for labels in list(filter(is_obsolete, self._series)):
                 del self._series[labels]
+
+    def expire(self, now: float) -> None:
+        """Delete the series that haven't changed for `SERIES_TTL`. Call this periodically."""
+        with self._locked(LOCK_TIMEOUT):
+            self._flush()
+            count = len(self._series)
+            for labels, series in list(self._series.items()):
+                if series.idle_since is None:
+                    series.idle_since = now
+                elif now >= series.idle_since + SERIES_TTL:
+                    del self._series[labels]
+            if len(self._series) < count:
+                # The buffers hold the names too, and so may the recent durations.
+                self._recent = {k: v for k, v in self._recent.items() if self._has_series_for(k)}
+                for key in list(self._buffers):
+                    self._merge(key, self._buffers.pop(key, []))
+
+    def _has_series_for(self, recent: Labels) -> bool:
+        return (*recent[: self._name_count], *recent[-2:]) in self._series
 
     def take(self) -> dict[Labels, Distribution]:
         """Return the durations recorded since the previous call, keyed by label values."""

@@ -244,6 +244,14 @@ class WriteAheadLog:
         finally:
             self._lock.release()
 
+    async def start_segment(self) -> None:
+        """Seal the current segment, so that `compact` can delete it. This raises as that does."""
+        async with self._lock:
+            if self._failure is not None:
+                raise _closed_error(self._failure)
+            with self._failing_on_error():
+                await self._roll(0)
+
     async def compact(self, mark: SnapshotMark) -> None:
         """Record that the snapshot at `mark` is durable, and delete the segments that it covers.
 

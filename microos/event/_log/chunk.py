@@ -89,6 +89,9 @@ class EventChunk:
     def __len__(self) -> int:
         return len(self._records)
 
+    def __iter__(self) -> Iterator[StoredEvent]:
+        return map(StoredEvent, self._positions, self._keys, self._records)
+
     @property
     def bounds(self) -> tuple[int, int]:
         """The positions of the first and last events. The chunk must not be empty."""

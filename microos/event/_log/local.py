@@ -20,6 +20,7 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.calls.incoming import IncomingCall
+from microos._kernel.consensus.retention import RetentionTimer
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import advert_of
 from microos.errors import MicroosError, UnavailableError
@@ -55,6 +56,9 @@ DISK_POLL_INTERVAL_LOW = 2.0
 
 DISK_POLL_INTERVAL_IDLE = 10.0
 """Seconds after which the disk is checked without any events, because others may be filling it."""
+
+ERASE_INTERVAL = 60.0
+"""The minimum number of seconds between two snapshots that are taken to erase expired events."""
 
 CHUNK_CACHE_SIZE = 8
 """The maximum number of decoded chunks that are cached for readers."""
@@ -124,6 +128,15 @@ class EventLog:
         """Ensures that expired chunks are loaded one at a time, to bound memory use."""
         self._has_old_files = False
         """Whether the files of expired chunks may still be on disk."""
+        self._has_old_entries = False
+        """Whether the Raft log's files may still hold expired events."""
+        self._may_erase_at = self._clock.now()
+        self._timer = RetentionTimer(
+            kernel,
+            lambda: self.state_machine.clock,
+            self.state_machine.next_removal,
+            publisher.expire,
+        )
 
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
@@ -140,17 +153,21 @@ class EventLog:
             self._replication.wake()
             self._has_old_files |= not self._kernel.log.is_local
         # Don't report Raft log entries replayed during startup, because a previous leader has
-        # already reported them.
-        should_report = self._kernel.log.leads() and self._kernel.members.health.phase == "ready"
+        # already reported them. What expires after downtime is news, although we aren't ready yet.
+        is_news = self._kernel.members.health.phase == "ready" or self._timer.is_up_to_date
+        should_report = self._kernel.log.leads() and is_news
         if isinstance(event, ChunkRemoved):
             if should_report:
                 # Take the chunk before it is evicted, because there may be no file to load.
                 chunk = self.state_machine.chunk_in_memory(event.closed)
                 self._kernel.tasks.spawn(partial(self._run_expiry_callbacks, chunk or event.closed))
             self.state_machine.evict(event.closed.file)
+            self._loaded.pop(event.closed.file, None)
             self._has_old_files = True
+            self._has_old_entries |= event.is_too_old
         elif isinstance(event, PublishingPaused | PublishingResumed) and should_report:
             self._kernel.runtime.observe("event", event)
+        self._timer.applied()
         self._changed.set()
         self._changed = trio.Event()
 
@@ -176,6 +193,7 @@ class EventLog:
         self, after: int, event_filter: EventFilter, until: float
     ) -> EventPage | None:
         """Like `read`, but return None if this node doesn't store the log."""
+        await self._timer.wait_until_removed()
         if after < self.state_machine.last or self._clock.now() >= until:
             # Yield to the scheduler explicitly, because this path may skip the wait below.
             await trio.lowlevel.checkpoint()
@@ -215,6 +233,7 @@ class EventLog:
             return await self._remote.search(
                 event_filter, limit=limit, offset=offset, reverse=reverse
             )
+        await self._timer.wait_until_removed()
         end = self.state_machine.last
         if not limit:  # This is how `RemoteLog.end` asks for the end.
             state = self.state_machine
@@ -321,7 +340,8 @@ class EventLog:
             if data is None:
                 return None
             chunk = decode_chunk(data)
-        self._loaded[closed.file] = chunk
+        if closed.last > self.state_machine.expired:
+            self._loaded[closed.file] = chunk
         if len(self._loaded) > CHUNK_CACHE_SIZE:
             del self._loaded[next(iter(self._loaded))]
         return chunk
@@ -376,6 +396,7 @@ class EventLog:
             await self._wait_for_disk_check()
             try:
                 await self._remove_old_files()
+                self._erase_old_entries()
                 free, size = await self._kernel.runtime.disk.space()
                 self._kernel.members.adverts.set_low_on_space(free < disk_reserve(size))
                 if self._kernel.log.leads():
@@ -400,6 +421,16 @@ class EventLog:
             self._has_old_files = False  # Clear it first, because more may expire meanwhile.
             await self.chunk_store.remove_old()
 
+    def _erase_old_entries(self) -> None:
+        # An event also sits in the Raft log entry that published it, and maybe in a snapshot. A
+        # busy cluster replaces those within minutes, but a quiet one would keep them for years.
+        log = self._kernel.log
+        is_due = self._has_old_entries and self._clock.now() >= self._may_erase_at
+        if is_due and log.is_ready and log.member_group is not None:
+            self._has_old_entries = False
+            self._may_erase_at = self._clock.now() + ERASE_INTERVAL
+            log.member_group.consensus.storage.erase_applied()
+
     async def _pause_or_resume(self) -> None:
         """Pause publishing while the voters that have space aren't a majority.
 
@@ -411,7 +442,5 @@ class EventLog:
         low = {node_id for node_id, health in group.items() if health.is_low_on_space}
         with_space = set(configuration.members()) - low
         is_short = bool(low) and failure_tolerance(configuration, with_space) < 0
-        # Repeat the command while publishing is paused, because only commands enforce the
-        # retention policy, which is what frees up space.
-        if is_short or self.state_machine.is_paused:
+        if is_short != self.state_machine.is_paused:
             await self._publisher.pause(is_short)

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from microos._kernel.consensus.batches import BatchWriter
+from microos._kernel.consensus.retention import ClockReading, clamp_time
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
 from microos.errors import UncertainError
 from microos.event._log.state_machine import (
     EventStateMachine,
+    ExpireEvents,
     PausePublishing,
     PublishEvents,
     PublishResult,
@@ -27,7 +29,7 @@ second. That would slow down lock and configuration updates, which use the same 
 """
 
 TIMEOUT = 5.0
-"""Seconds that the leader waits for `PausePublishing` to be committed."""
+"""Seconds that the leader waits for its own commands to be committed."""
 
 
 class EventPublisher:
@@ -67,11 +69,16 @@ class EventPublisher:
             EventStateMachine, PausePublishing(is_paused), timeout=TIMEOUT
         )
 
+    async def expire(self, reading: ClockReading) -> None:
+        """Remove the events that are too old."""
+        await self._kernel.log.execute(EventStateMachine, ExpireEvents(reading), timeout=TIMEOUT)
+
     async def _commit(
         self, requests: list[Sequence[bytes]], timeout: float, session: NodeSession | None
     ) -> list[PublishResult]:
         batch = tuple(record for records in requests for record in records)
-        command = PublishEvents(batch, closes_old_chunk=True)
+        wall = clamp_time(self._kernel.runtime.clock.wall())
+        command = PublishEvents(batch, closes_old_chunk=True, wall=wall)
         result = await self._kernel.log.execute(
             EventStateMachine, command, timeout=timeout, session=session
         )

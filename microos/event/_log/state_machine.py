@@ -13,7 +13,8 @@ Positions increase monotonically over the life of the cluster. An event's positi
 index of its Raft log entry. Because one entry can contain many events, the actual position is the
 greater of that index and the previous event's position plus one.
 
-Retention is based on the timestamps in the Raft log, so every node removes the same chunks.
+Only commands remove chunks, so every node removes the same ones. If nobody publishes, the leader
+sends `ExpireEvents`, which also accounts for downtime (`_kernel/consensus/retention.py`).
 """
 
 from collections import Counter, deque
@@ -27,6 +28,7 @@ from microos._base import limits
 from microos._base.hashing import xxh3
 from microos._base.security.access import ADMIN, Authorizer
 from microos._base.types import SessionId, pack_position
+from microos._kernel.consensus.retention import ClockReading, ClockTime, RetentionClock
 from microos.errors import ConflictError, LimitError, OverloadedError
 from microos.event._log.chunk import EventChunk, decode_chunk
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
@@ -58,6 +60,8 @@ class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
     records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
     closes_old_chunk: bool = False
     """Only false in the logs of 0.5, which must replay to the same chunks as they did then."""
+    wall: ClockTime | None = None
+    """The publisher's wall clock, which the logs of 0.6 lack."""
 
 
 class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -144,6 +148,12 @@ class CopyEvents(msgspec.Struct, frozen=True, array_like=True, tag=5):
     records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
 
 
+class ExpireEvents(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Apply the retention policy although nothing is being published."""
+
+    reading: ClockReading
+
+
 class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of `PublishEvents` and `CopyEvents`."""
 
@@ -163,7 +173,7 @@ class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
     retention: Retention
 
 
-Command = PublishEvents | CopyEvents | SetRetention | PausePublishing | DiscardChunks
+Command = PublishEvents | CopyEvents | SetRetention | PausePublishing | DiscardChunks | ExpireEvents
 Result = PublishResult | RetentionResult
 
 
@@ -174,7 +184,7 @@ class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
     """The position of the chunk's first event."""
     last: int
     time: int
-    """The Raft log time at which the chunk was closed, in microseconds."""
+    """When the last event was appended, in microseconds on the state machine's clock."""
     size: int
     digest: int
     """The XXH3-64 hash of the chunk's file."""
@@ -198,6 +208,11 @@ class ChunkRemoved(msgspec.Struct, frozen=True):
     """The retention policy or an operator removed a chunk."""
 
     closed: ClosedChunk
+    is_too_old: bool = False
+
+
+class RetentionApplied(msgspec.Struct, frozen=True):
+    """The retention policy has changed, or the leader has had it applied."""
 
 
 class PublishingPaused(msgspec.Struct, frozen=True):
@@ -226,6 +241,9 @@ class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     copy_offsets: dict[str, CopyOffset] = {}
     provenance: Provenance = Provenance()
     forgotten: int = 0
+    clock: RetentionClock | None = None
+    appended_at: int = 0
+    before_downtime: tuple[int, int] = (0, 0)
 
 
 class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
@@ -255,7 +273,13 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """The retained closed chunks, oldest first."""
         self.open = decode_chunk(state.open) if state.open else EventChunk()
         self._started_at = state.began
-        """The log time of the open chunk's first event, in microseconds."""
+        """When the open chunk's first event was appended, in microseconds on `clock`."""
+        self.clock = state.clock
+        """Measures the age of the chunks. Until it exists, log time does."""
+        self._appended_at = state.appended_at
+        """When the last event was appended, if there is a clock."""
+        self._before_downtime = state.before_downtime
+        """`last` and `_appended_at` as they were when the clock last stopped."""
         self._times = state.times
         """The open chunk's lowest and highest event timestamps, in microseconds of Unix time."""
         self._topics = dict(state.topics)
@@ -287,6 +311,11 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> Result:
         """Apply one command. Cost: O(events published), plus O(chunk size) to close a chunk."""
+        if self.clock is not None:
+            was_running = self.clock.is_running
+            self.clock.advance(stamp)
+            if was_running and not self.clock.is_running:
+                self._before_downtime = (self.last, self._appended_at)
         try:
             match command:
                 case PublishEvents():
@@ -295,6 +324,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                     return self._copy(command, stamp, events)
                 case SetRetention():
                     self.retention = self.retention._changed(command)
+                    events.append(RetentionApplied())
+                case ExpireEvents(reading):
+                    self._expire(reading, stamp)
+                    events.append(RetentionApplied())
                 case DiscardChunks(firsts):
                     events.extend(map(ChunkRemoved, self.discard(set(firsts))))
                 case PausePublishing(is_paused) if is_paused != self.is_paused:
@@ -303,6 +336,35 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             return RetentionResult(self.retention)
         finally:
             self._remove_old(stamp, events)  # Retention applies even to a rejected command.
+
+    def _record(self, reading: ClockReading, stamp: CommandStamp) -> None:
+        if self.clock is None:
+            self.clock = RetentionClock.start(stamp.time / SECOND, stamp)
+            self._appended_at = self._now(stamp)  # Nobody has noted it, so assume the latest time.
+        self.clock.record(reading)
+
+    def _expire(self, reading: ClockReading, stamp: CommandStamp) -> None:
+        """Set the clock, and close the open chunk if it is old, so that it can be removed."""
+        self._record(reading, stamp)
+        self._ids.expire(stamp.time)
+        if not self._is_open_chunk_old(stamp):
+            return
+
+        # After downtime, a publisher may have been faster than this command. Its event must neither
+        # be removed with the month-old ones in the same chunk, nor keep them for another day.
+        last_old, appended_at = self._before_downtime
+        first, last = self.open.bounds
+        newer: list[StoredEvent] = []
+        if first <= last_old < last:
+            stored_events = list(self.open)
+            newer = [each for each in stored_events if each.position > last_old]
+            self.open = EventChunk()
+            self._topics = {}
+            for stored in stored_events[: -len(newer)]:
+                self._add(decode_record(stored.record), stored, appended_at)
+        self._close(stamp)
+        for stored in newer:
+            self._add(decode_record(stored.record), stored, self._now(stamp))
 
     def _publish(
         self, command: PublishEvents, stamp: CommandStamp, notifications: list[object]
@@ -314,6 +376,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """
         records = [decode_record(data) for data in command.records]
         self._ids.expire(stamp.time)
+        if command.wall is not None and not self.closed and not len(self.open):
+            # The leader doesn't keep the clock of an empty log. A backup or a crash may come before
+            # its first reading, and the downtime after that would then be unknown.
+            self._record(ClockReading((stamp.epoch, stamp.term), command.wall), stamp)
         if command.closes_old_chunk and self._is_open_chunk_old(stamp):
             self._close(stamp)  # Events that have filled a quota would otherwise never expire.
         self._require_room(records, command.records)
@@ -423,29 +489,52 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             )
             if is_full or has_no_room_for_topic or self._is_open_chunk_old(stamp):
                 self._close(stamp)
-                chunk = self.open
-        if not len(chunk):
-            self._started_at = stamp.time
+        self._add(event, stored, self._now(stamp))
+        return position
+
+    def _add(self, event: EventRecord, stored: StoredEvent, now: int) -> None:
+        if self.clock is not None:
+            self._appended_at = now
+        if not len(self.open):
+            self._started_at = now
             self._times = (event.time, event.time)
         earliest, latest = self._times
         self._times = (min(earliest, event.time), max(latest, event.time))
         self._topics[event.topic] = self._topics.get(event.topic, 0) + len(stored.record)
-        chunk.add(event.topic, stored)
-        return position
+        self.open.add(event.topic, stored)
+
+    def _now(self, stamp: CommandStamp) -> int:
+        return stamp.time if self.clock is None else round(self.clock.time * SECOND)
+
+    def _cutoff(self, stamp: CommandStamp, age: int) -> float:
+        """Return the time at which an event was appended if it is now `age` microseconds old."""
+        return stamp.time - age if self.clock is None else self.clock.cutoff(age / SECOND) * SECOND
+
+    def next_removal(self) -> float:
+        """Return the time on `clock` at which a chunk is due to be closed or removed."""
+        if self.clock is None:
+            return 0.0 if self.closed or len(self.open) else inf
+        due = inf
+        if len(self.open):
+            age_max = self.retention.seconds / CHUNKS_PER_RETENTION
+            due = self.clock.when_aged(self._started_at / SECOND, age_max)
+        if self.closed:
+            oldest = self.closed[0].time / SECOND
+            due = min(due, self.clock.when_aged(oldest, self.retention.seconds))
+        return due
 
     def _is_open_chunk_old(self, stamp: CommandStamp) -> bool:
         # Only closed chunks expire, so a quiet log would otherwise keep its events too long.
         age_max = self.retention.seconds * SECOND // CHUNKS_PER_RETENTION
-        return len(self.open) > 0 and stamp.time - self._started_at >= age_max
+        return len(self.open) > 0 and self._started_at <= self._cutoff(stamp, age_max)
 
     def _close(self, stamp: CommandStamp) -> None:
         """Close the open chunk. Cost: about 2 ms."""
         chunk = self.open
         data = chunk.encode()
         first, last = chunk.bounds
-        closed = ClosedChunk(
-            first, last, stamp.time, chunk.size, xxh3(data), *self._times, self._topics
-        )
+        time = stamp.time if self.clock is None else self._appended_at
+        closed = ClosedChunk(first, last, time, chunk.size, xxh3(data), *self._times, self._topics)
         self.closed.append(closed)
         self._size += closed.size
         self._closed_topics.update(closed.topics)
@@ -456,7 +545,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self._topics = {}  # The descriptor now owns the old dictionary.
 
     def _remove_old(self, stamp: CommandStamp, events: list[object]) -> None:
-        oldest = stamp.time - self.retention.seconds * SECOND
+        oldest = self._cutoff(stamp, self.retention.seconds * SECOND)
         while self.closed and (
             self.closed[0].time < oldest
             or self._size + self.open.size > self.retention.size
@@ -465,7 +554,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             closed = self.closed.popleft()
             self.expired = closed.last
             self._deduct(closed)
-            events.append(ChunkRemoved(closed))
+            events.append(ChunkRemoved(closed, is_too_old=closed.time < oldest))
 
     def discard(self, firsts: Container[int]) -> list[ClosedChunk]:
         """Remove and return the closed chunks that start at these positions. Cost: O(chunks)."""
@@ -549,6 +638,9 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self._copy_offsets,
             self.provenance,
             self.forgotten,
+            self.clock,
+            self._appended_at,
+            self._before_downtime,
         )
 
     def check(self) -> None:

@@ -419,12 +419,25 @@ def _cost(name: bytes, entry: bytes | None) -> int:
 
 
 class DeclareDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Permanently reserve a bucket name for durable use."""
+    """Reserve a bucket name for durable use."""
 
     bucket: _Bucket
 
 
-class DurableNames(TypedStateMachine[DeclareDurableBucket, DurableWritten, list[str]]):
+class ReleaseDurableBuckets(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """End the reservations of buckets that the submitter has found to be empty."""
+
+    buckets: Annotated[tuple[_Bucket, ...], msgspec.Meta(max_length=limits.KV_BULK_KEYS)]
+
+
+class DurableBucketsReleased(msgspec.Struct, frozen=True):
+    """Some names are no longer reserved."""
+
+
+NamesCommand = DeclareDurableBucket | ReleaseDurableBuckets
+
+
+class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, list[str]]):
     """The names of the durable buckets."""
 
     number = NAMES_STATE_MACHINE
@@ -436,19 +449,26 @@ class DurableNames(TypedStateMachine[DeclareDurableBucket, DurableWritten, list[
 
     def execute(
         self,
-        command: DeclareDurableBucket,
+        command: NamesCommand,
         session: SessionId,
         stamp: CommandStamp,
         events: list[object],
     ) -> DurableWritten:
+        written = DurableWritten(pack_position(stamp.epoch, stamp.index))
+        if isinstance(command, ReleaseDurableBuckets):
+            self.names = self.names.difference(command.buckets)
+            events.append(DurableBucketsReleased())
+            return written
+
         if command.bucket not in self.names and len(self.names) >= limits.KV_DURABLE_BUCKETS_MAX:
             raise LimitError(
                 f"the cluster has reached the limit of {limits.KV_DURABLE_BUCKETS_MAX} durable "
-                "buckets; use key prefixes within an existing bucket",
+                "buckets; clear those that you no longer need, or use key prefixes within an "
+                "existing bucket",
                 reason="count",
             )
         self.names |= {command.bucket}
-        return DurableWritten(pack_position(stamp.epoch, stamp.index))
+        return written
 
     def dump(self) -> list[str]:
         return sorted(self.names)

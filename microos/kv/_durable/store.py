@@ -18,7 +18,7 @@ an update to proceed without a turn, or after its turn has expired.
 """
 
 from collections import Counter, deque
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Annotated
@@ -31,6 +31,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import Decoder
 from microos._base.hashing import xxh3
+from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.types import NodeId, unpack_position
 from microos._kernel.calls.data_path import DataPath
@@ -39,6 +40,7 @@ from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.errors import (
+    LimitError,
     MicroosError,
     NoQuorumError,
     RejectedError,
@@ -57,8 +59,11 @@ from microos.kv._durable.state_machine import (
     DurableWritten,
     Entry,
     Name,
+    NamesCommand,
+    ReleaseDurableBuckets,
     TtlClockPaused,
 )
+from microos.raft.diagnostics import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import SEPARATOR, expiry_of
 
@@ -165,13 +170,15 @@ def _is_first_attempt(turn: BeginUpdateTurn) -> bool:
 class DurableStore:
     """Provides a node with access to durable buckets, and serves other nodes' requests."""
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, is_external: Callable[[str], bool]) -> None:
         self._kernel = kernel
+        self._is_external = is_external
         self._clock = kernel.runtime.clock
         self._settings = kernel.settings.kv
         self.state_machine = DurableStateMachine()
         self.declared = DurableNames()
         """The names that have been reserved for durable buckets."""
+        self._is_checking_names = False
         self._expiry = DurableExpiry(kernel, self.state_machine)
 
         # What a member needs in order to respond to other nodes.
@@ -221,7 +228,8 @@ class DurableStore:
             wait=POLL_WAIT,
         )
 
-        kernel.state_machines.register(self.declared)
+        kernel.state_machines.register(self.declared, self._check_names_soon)
+        kernel.telemetry.subscribe(BecameLeader, self._check_names_soon)
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.state_machines.on_history_replaced(self._wake_all_watchers)
         kernel.telemetry.metrics.add_source(self._metrics)
@@ -324,9 +332,55 @@ class DurableStore:
 
     async def declare(self, bucket: str, deadline: float) -> None:
         """Reserve a bucket name for durable use. Raises the same errors as `submit`."""
-        await self._kernel.log.execute(
-            DurableNames, DeclareDurableBucket(bucket), timeout=deadline - self._clock.now()
-        )
+        try:
+            await self._change_names(DeclareDurableBucket(bucket), deadline)
+        except LimitError as error:
+            if error.reason != "count":
+                raise
+            await self._release_empty_buckets(deadline)
+            await self._change_names(DeclareDurableBucket(bucket), deadline)
+
+    async def _change_names(self, command: NamesCommand, deadline: float) -> None:
+        await self._kernel.log.execute(DurableNames, command, timeout=deadline - self._clock.now())
+
+    async def _release_empty_buckets(self, deadline: float) -> None:
+        """Make room for new names.
+
+        A name keeps a process that forgets `durable=True` from storing keys in memory, so it stays
+        reserved until its place is needed. A bucket that is still in use gets its name back with
+        its next write. One that has moved to an engine is only empty here, and needs its name in
+        order to be durable again when it moves back.
+        """
+        reserved = self.declared.names
+        unused = reserved.difference((await self.usage(deadline)).buckets)
+        empty = [name for name in sorted(unused) if not self._is_external(name)]
+        if released := tuple(empty[: limits.KV_BULK_KEYS]):
+            await self._change_names(ReleaseDurableBuckets(released), deadline)
+            emit = self._kernel.telemetry.emit
+            log_event(emit, "info", "kv.bucket_names_released", count=len(released))
+
+    def _check_names_soon(self, event: object = None) -> None:
+        if self._kernel.log.leads() and len(self.state_machine) and not self._is_checking_names:
+            self._is_checking_names = True
+            self._kernel.tasks.spawn(self._reserve_used_names)
+
+    async def _reserve_used_names(self) -> None:
+        """On the leader, reserve the names of the buckets that have keys but no reservation.
+
+        Keys and names are separate state machines, so a write can cross the release of its name.
+        """
+        while self._kernel.log.leads():
+            used = (name.decode(errors="replace") for name in self.state_machine.buckets())
+            bucket = next((name for name in used if name not in self.declared.names), None)
+            if bucket is None:
+                break
+            try:
+                await self.declare(bucket, self._clock.now() + self._settings.timeout)
+            except LimitError:
+                break  # The bucket's next write reports this.
+            except MicroosError:
+                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+        self._is_checking_names = False
 
     def is_writable(self, bucket: str) -> bool:
         """Return whether a write to a bucket needs no preparation. Thread-safe."""
@@ -437,6 +491,8 @@ class DurableStore:
                 self._turns.end(name)  # The key's next update may go ahead.
                 bucket, _, _ = name.partition(SEPARATOR)
                 self._recent_changes.append(_KeyChange(revision, bucket, xxh3(name)))
+                if bucket.decode(errors="replace") not in self.declared.names:
+                    self._check_names_soon()
             while len(self._recent_changes) > limits.KV_DURABLE_CHANGES:
                 oldest = self._recent_changes.popleft()
                 self._forgotten_up_to = oldest.revision

@@ -22,10 +22,4 @@ DEFECTS = (
         symptoms=("first use of events",),
         example="old",
     ),
-    Defect(
-        "a quiet log keeps expired events",
-        needs="month_off",
-        symptoms=("first use of retention",),
-        example="month_off",
-    ),
 )

@@ -48,7 +48,7 @@ COMMANDS: dict[int, Any] = {
     5: epochs.RingCommand,
     6: accounts.AuthCommand,
     8: durable.Command,
-    9: durable.DeclareDurableBucket,
+    9: durable.NamesCommand,
     10: losses.Command,
     12: inventory.Command,
     13: TaskCommand,

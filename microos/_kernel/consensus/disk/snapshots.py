@@ -8,6 +8,7 @@ either the old snapshot with its log or the new one.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 
 import trio
 
@@ -61,6 +62,8 @@ class RaftSnapshots:
         """Snapshots received from the leader that haven't been written to disk yet."""
         self._is_taking_snapshot = False
         self._may_replace_at = self._clock.now()
+        self._erase_up_to = Index(0)
+        """The last entry in the files that `erase_applied` wants to be deleted."""
 
         # These two are set by `attach`.
         self._nursery: trio.Nursery
@@ -91,9 +94,24 @@ class RaftSnapshots:
             new_entries >= self._settings.snapshot_after_entries
             or self.bytes_since_mark >= bytes_max
             or (new_entries > 0 and is_disk_full)
+            or covered < self._erase_up_to <= self._state_machines.applied
         ):
             self._is_taking_snapshot = True
             self._nursery.start_soon(self._snapshot)
+
+    def erase_applied(self) -> None:
+        """Start replacing the files that hold applied entries with a snapshot."""
+        self._nursery.start_soon(self._erase_applied)
+
+    async def _erase_applied(self) -> None:
+        # Only whole segments are deleted, and never the current one. If the disk is full or has
+        # failed, the next write reports that.
+        with suppress(StorageError):
+            await self._wal.start_segment()
+            if self._mark is not None:
+                await self._wal.compact(self._mark)  # That snapshot may be recent enough.
+        self._erase_up_to = self._raft.log.last_index
+        self.take_if_due(is_disk_full=False)
 
     def replace(self, mark: SnapshotMark, error: StorageError) -> None:
         """Take a snapshot in place of an unreadable one, without which no follower can catch up."""

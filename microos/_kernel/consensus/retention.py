@@ -1,0 +1,283 @@
+"""Removes what has outlived its retention period, even if nothing is written, and after downtime.
+
+    state machine   `RetentionClock`: stamps its records, and says which stamps are too old
+    leader          `RetentionTimer`: commits a `ClockReading` when a record is due, when it has
+                    been elected, and when its wall clock steps. An empty store causes no commands.
+
+Log time stands still from the last entry of one leader to the election of the next, which may be a
+month later. Each new leader measures that *downtime*. If it was running meanwhile, it uses its
+monotonic clock. Only after a restart of the whole cluster, or a restore, does it compare its wall
+clock with the last reading, so a wall clock that steps in a running cluster removes nothing.
+
+Durable keys have a stricter clock (`kv/_durable/ttl_clock.py`), which turns writes away until the
+downtime is known. Here writes go on, and the downtime only ages the records that precede it.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import trio
+
+from microos._base.backoff import Backoff
+from microos._base.clock import next_second
+from microos._base.telemetry.span_recorder import INTERNAL
+from microos.errors import MicroosError
+from microos.raft.diagnostics import LeaderChanged
+from microos.raft.entry import CommandStamp
+
+if TYPE_CHECKING:
+    from microos._kernel.kernel import Kernel
+
+TIME_MAX = float(1 << 36)
+
+TERM_GAP = 0.001
+"""Seconds that separate the stamps of two terms, so that downtime has a place between them."""
+
+DOWNTIMES_MAX = 32
+"""The number of downtimes to remember. Forgetting the shortest only delays a removal."""
+
+SLACK = 1.0
+"""Seconds for which a record may linger, so that one command removes many."""
+
+WALL_STEP_MIN = 10.0
+"""Seconds by which the leader's wall clock must deviate from the last reading to need a new one."""
+
+POLL_INTERVAL = 10.0
+"""Seconds between two looks at the wall clock, whose steps nothing announces."""
+
+WAIT_MAX = 1.0
+"""Seconds for which reads, and a stopping leader, wait for a reading to be committed."""
+
+RETRY_BACKOFF = Backoff(0.02, 5.0)
+
+ClockTime = Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX)]
+_EpochTerm = tuple[int, int]
+
+
+class ClockReading(msgspec.Struct, frozen=True, array_like=True):
+    """What the leader's clocks show."""
+
+    term: _EpochTerm
+    wall: ClockTime
+    estimate: ClockTime | None = None
+    """`RetentionClock.elapsed`, or None if the leader has started since the previous term."""
+
+
+class RetentionClock(msgspec.Struct, array_like=True):
+    """The part of a state machine that measures the age of its records, in seconds.
+
+    A state machine has none until its first reading, so that the logs of 0.6 replay as they did.
+    """
+
+    time: float
+    """The stamp for a new record. It leaves out downtime, and a restore doesn't make it jump."""
+    log_time: int
+    term: _EpochTerm
+    """`log_time` and `term` are those of the last command."""
+    read_in: _EpochTerm
+    """The term of the last reading."""
+    wall_offset: float = 0.0
+    """The wall clock minus `elapsed`, at the last reading."""
+    stopped_at: float = 0.0
+    """The time at which the term `read_in` ended, if it has."""
+    downtime: float = 0.0
+    downtimes: list[tuple[float, float]] = []
+    """When the clock has stopped and for how long, oldest first. `downtime` is the total."""
+
+    @classmethod
+    def start(cls, time: float, stamp: CommandStamp) -> "RetentionClock":
+        term = (stamp.epoch, stamp.term)
+        return cls(time, stamp.time, term, read_in=term)
+
+    @property
+    def elapsed(self) -> float:
+        return self.time + self.downtime
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the downtime before the last command is known."""
+        return self.term == self.read_in
+
+    def advance(self, stamp: CommandStamp) -> None:
+        """Move on to the command that is being applied."""
+        if (stamp.epoch, stamp.term) != self.term:
+            if self.is_running:
+                self.stopped_at = self.time + TERM_GAP / 2
+            self.time += TERM_GAP
+        epoch, _ = self.term
+        if stamp.epoch == epoch:  # A backup may come from a cluster with another log time.
+            self.time = min(self.time + max(0, stamp.time - self.log_time) / 1e6, TIME_MAX)
+        self.log_time = stamp.time
+        self.term = (stamp.epoch, stamp.term)
+
+    def record(self, reading: ClockReading) -> None:
+        """Take a reading into account, unless an election has delayed it."""
+        if reading.term != self.term:
+            return
+        if not self.is_running:
+            elapsed = reading.estimate
+            is_restored = self.read_in[0] != self.term[0]
+            if elapsed is None or is_restored:
+                elapsed = reading.wall - self.wall_offset
+            if elapsed > self.elapsed:  # A wall clock that has gone back brings nothing back.
+                self._add_downtime(elapsed - self.elapsed)
+        self.read_in = self.term
+        self.wall_offset = reading.wall - self.elapsed
+
+    def _add_downtime(self, seconds: float) -> None:
+        self.downtime += seconds
+        self.downtimes.append((self.stopped_at, seconds))
+        if len(self.downtimes) > DOWNTIMES_MAX:
+            self.downtimes.remove(min(self.downtimes[:-1], key=lambda each: each[1]))
+
+    def cutoff(self, age: float) -> float:
+        """Return the latest stamp that is at least `age` seconds old."""
+        cutoff = self.time - age
+        for stopped_at, seconds in reversed(self.downtimes):
+            if stopped_at < cutoff:
+                break
+            cutoff = min(cutoff + seconds, stopped_at)
+        return cutoff
+
+    def when_aged(self, stamp: float, age: float) -> float:
+        """Return the `time` at which a stamp is `age` seconds old."""
+        downtime = sum(seconds for stopped_at, seconds in self.downtimes if stopped_at >= stamp)
+        return stamp + age - downtime
+
+
+class RetentionTimer:
+    """Drives one state machine's `RetentionClock`. It runs on every member, but acts on the leader.
+
+    Args:
+        get_clock: Returns the state machine's clock, if it has one yet.
+        next_removal: Returns the time on that clock at which a record is due, or infinity if the
+            state machine holds nothing that expires.
+        commit: Commits a command that records the reading and removes what is due.
+    """
+
+    def __init__(
+        self,
+        kernel: "Kernel",
+        get_clock: Callable[[], RetentionClock | None],
+        next_removal: Callable[[], float],
+        commit: Callable[[ClockReading], Awaitable[object]],
+    ) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._get_clock = get_clock
+        self._next_removal = next_removal
+        self._commit = commit
+        self._offset = -inf
+        """`RetentionClock.elapsed` minus this node's monotonic clock. It may be too low."""
+        self._first_term: int | None = None
+        """The first term in which this process has seen a leader."""
+        self._sleep_scope = trio.CancelScope()
+        self._sleeping_until = -inf
+        self._waiting_reads = trio.lowlevel.ParkingLot()
+        self._reads_wait_until: float | None = None
+
+        kernel.telemetry.subscribe(LeaderChanged, self._on_leader_changed)
+        kernel.tasks.on_start(self._run)
+        kernel.shutdown.on_leave(self._commit_last_reading)
+
+    def applied(self) -> None:
+        """Take note that a command or a snapshot has changed the state machine."""
+        if (clock := self._get_clock()) is not None:
+            offset = clock.elapsed - self._clock.now()
+            # A new leader's reading may not be the first command of its term. Those before it lack
+            # the downtime, and mustn't make us forget how much time has really passed.
+            self._offset = offset if clock.is_running else max(self._offset, offset)
+        if self._reads_wait_until is not None and self._due_at() > self._clock.now():
+            self._reads_wait_until = None
+            self._waiting_reads.unpark_all()
+        self._wake_if_sooner()
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the last command is from the current term, rather than replayed."""
+        clock = self._get_clock()
+        return clock is not None and clock.term == self._current_term()
+
+    async def wait_until_removed(self) -> None:
+        """Let a read wait for a removal that is overdue, as it is after downtime.
+
+        If the leader can't commit it, the reads go on without it after `WAIT_MAX`.
+        """
+        now = self._clock.now()
+        if self._due_at() > now or not self._kernel.log.has_leader:
+            return
+        if self._reads_wait_until is None:
+            self._reads_wait_until = now + WAIT_MAX
+        if now < self._reads_wait_until:
+            with self._clock.timeout_at(self._reads_wait_until):
+                await self._waiting_reads.park()
+
+    def _on_leader_changed(self, event: LeaderChanged) -> None:
+        if self._first_term is None and event.leader is not None:
+            self._first_term = event.term
+        self._wake_if_sooner()
+
+    def _current_term(self) -> _EpochTerm:
+        group = self._kernel.log.member_group
+        return (0, 0) if group is None else (group.state_machines.epoch, group.consensus.raft.term)
+
+    def _due_at(self) -> float:
+        """Return when the state machine needs a command, on this node's monotonic clock."""
+        next_removal = self._next_removal()
+        if next_removal == inf:
+            return inf
+        clock = self._get_clock()
+        if clock is None or clock.read_in != self._current_term():
+            return -inf
+        return next_removal + clock.downtime - self._offset + SLACK
+
+    def _wake_at(self) -> float:
+        """Return when to commit a reading or, if that is in the future, when to ask again."""
+        due_at = self._due_at() if self._kernel.log.leads() else inf
+        clock = self._get_clock()
+        if clock is None or due_at == inf:
+            return due_at
+        now = self._clock.now()
+        if abs(self._clock.wall() - (now + self._offset) - clock.wall_offset) >= WALL_STEP_MIN:
+            return -inf  # The next restart would take this step of the wall clock for downtime.
+        return min(due_at, next_second(now + POLL_INTERVAL))
+
+    def _wake_if_sooner(self) -> None:
+        if self._wake_at() < self._sleeping_until:
+            self._sleep_scope.cancel()
+
+    async def _run(self) -> None:
+        failures = 0
+        while True:
+            self._sleeping_until = self._wake_at()
+            if self._sleeping_until > self._clock.now():
+                with trio.CancelScope() as self._sleep_scope:
+                    await self._clock.sleep_until(self._sleeping_until)
+                continue
+            try:
+                await self._commit_reading()
+                failures = 0
+            except MicroosError:
+                failures += 1
+            await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+
+    async def _commit_reading(self) -> None:
+        term = self._current_term()
+        estimate = None
+        if self._first_term not in (None, term[1]):
+            estimate = clamp_time(self._clock.now() + self._offset)
+        with self._kernel.telemetry.recorder.span(INTERNAL, "retention"):
+            await self._commit(ClockReading(term, clamp_time(self._clock.wall()), estimate))
+
+    async def _commit_last_reading(self) -> None:
+        if self._wake_at() <= self._clock.now():
+            # A node must be able to stop without a quorum.
+            with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + WAIT_MAX):
+                await self._commit_reading()
+
+
+def clamp_time(seconds: float) -> float:
+    return min(max(0.0, seconds), TIME_MAX)
