@@ -102,7 +102,7 @@ class AuthDriver(Handle):
         # change.
         self._authority = AccountAuthority(kernel, self.issuer, self.own_token, self.peers)
         kernel.access.register_authority(self._authority)
-        kernel.state_machines.register(self.log.state_machine, lambda _: self._apply_changes())
+        kernel.state_machines.register(self.log.state_machine, self._on_event)
 
         kernel.readiness.on_state(self._on_state)
         kernel.tasks.on_start(self._run)
@@ -119,6 +119,11 @@ class AuthDriver(Handle):
 
     def _on_state(self) -> None:
         self._access.is_known = True
+
+    def _on_event(self, event: object) -> None:
+        self._apply_changes()
+        if self.log.retention is not None:
+            self.log.retention.applied()
 
     def _apply_changes(self) -> None:
         """Apply changed accounts, keys and rules, even to streams that are already open."""

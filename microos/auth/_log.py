@@ -8,8 +8,9 @@ import trio
 
 from microos._base.arguments import require_seconds
 from microos._base.security.access import AuditContext
+from microos._kernel.consensus.retention import RetentionTimer
 from microos._kernel.kernel import Kernel
-from microos.auth._messages import AuthCommand, AuthCommandApplied, LoginGranted
+from microos.auth._messages import AuthCommand, AuthCommandApplied, ExpireCredentials, LoginGranted
 from microos.auth._state_machine import ACCESS_TOKEN_TTL_MAX, AuthStateMachine
 from microos.errors import MicroosError
 
@@ -38,6 +39,9 @@ class AuthLog:
         """
         self._is_current = False
         """Whether the last attempt to catch up succeeded."""
+        self.retention: RetentionTimer | None = None
+        if not kernel.settings.client:
+            self.retention = RetentionTimer(kernel, self.state_machine, ExpireCredentials)
 
     def audit_context(self, by: str = "") -> AuditContext:
         """Return the audit context for a command that is submitted now.

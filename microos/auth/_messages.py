@@ -14,6 +14,7 @@ from microos._base import limits
 from microos._base.arguments import require_str
 from microos._base.security.access import AuditContext, Number, Text
 from microos._base.security.policy import EnforcementMode, Rule
+from microos._kernel.consensus.retention import ClockReading
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.LABEL_LENGTH)]
 Strings = Annotated[tuple[Text, ...], msgspec.Meta(max_length=limits.ACCOUNT_ITEMS)]
@@ -260,6 +261,12 @@ class RecordRejection(msgspec.Struct, frozen=True, array_like=True, tag=12):
 
     audit_context: AuditContext
     rejection: Rejection
+
+
+class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=13):
+    """Remove expired codes, logins, revocations and keys, although nobody logs in."""
+
+    reading: ClockReading
 
 
 AuthCommand = (

@@ -22,6 +22,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from itertools import islice
+from math import inf
 from typing import get_args
 
 import msgspec
@@ -31,6 +33,7 @@ from microos._base.security.access import LEEWAY
 from microos._base.security.audit import AuditSnapshot, AuditTrail
 from microos._base.security.policy import EnforcementMode, Rule
 from microos._base.types import SessionId, pack_position
+from microos._kernel.consensus.retention import RetentionClock
 from microos.auth._messages import (
     AddRule,
     AddSigningKey,
@@ -42,6 +45,7 @@ from microos.auth._messages import (
     CreateAccount,
     DeleteAccount,
     ExchangeCode,
+    ExpireCredentials,
     IssueCode,
     LoginGranted,
     RecordRejection,
@@ -112,9 +116,10 @@ class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
     login_audit: AuditSnapshot | None = None
     rejections: dict[str, AuditSnapshot] = {}
+    clock: RetentionClock | None = None
 
 
-class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
+class AuthStateMachine(TypedStateMachine[AuthCommand | ExpireCredentials, AuthResult, _AuthState]):
     """The cluster's accounts, signing keys, logins and rules."""
 
     number = NUMBER
@@ -149,6 +154,9 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         self.revoked = dict(state.revoked)
         """Maps revoked token and login IDs to the log time at which they expire, oldest first."""
 
+        self.clock = state.clock
+        """Only tells the leader when to send `ExpireCredentials`."""
+
         self.audit = AuditTrail(limits.ACCOUNT_CHANGES, state.audit)
         self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)
         self.rejections = {
@@ -158,12 +166,23 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
         """One audit trail per kind of rejection, so that no kind can evict the others."""
 
     def execute(
-        self, command: AuthCommand, session: SessionId, stamp: CommandStamp, events: list[object]
+        self,
+        command: AuthCommand | ExpireCredentials,
+        session: SessionId,
+        stamp: CommandStamp,
+        events: list[object],
     ) -> AuthResult:
         """Apply a command. Most run in constant time, but a few scan all accounts or logins."""
         self._expire(stamp.time)
         self.revision = pack_position(stamp.epoch, stamp.index)
         events.append(AuthStateChanged())  # Even a rejected command can revoke a login.
+        if self.clock is not None:
+            self.clock.advance(stamp)
+        if isinstance(command, ExpireCredentials):
+            self.clock = self.clock or RetentionClock.start(stamp.time / SECOND, stamp)
+            self.clock.record(command.reading)
+            return AuthCommandApplied()
+
         result = self._apply(command, stamp.time)
         if isinstance(result, LoginGranted) or isinstance(command, RecordRejection):
             events.clear()  # Neither changes any authorization decision.
@@ -495,6 +514,19 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
                 break
             del self.keys[oldest.id]
 
+    def next_removal(self) -> float:
+        """Return the time on `clock` at which `_expire` next has something to remove."""
+        ends = [each.ends for each in islice(self.codes.values(), 1)]
+        ends += [each.ends for each in islice(self.logins.values(), 1)]
+        ends += islice(self.revoked.values(), 1)
+        for key in self.keys.values():
+            if key.replaced:
+                ends.append(key.replaced + REVOCATION_RETENTION * SECOND)
+        log_time = min(ends, default=inf)
+        if self.clock is None:
+            return log_time / SECOND
+        return self.clock.time + (log_time - self.clock.log_time) / SECOND
+
     def _check_capacity(self, what: str, count: int, limit: int) -> None:
         if count >= limit:
             raise LimitError(
@@ -532,6 +564,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand, AuthResult, _AuthState]):
             audit=self.audit.snapshot(),
             login_audit=self.login_audit.snapshot(),
             rejections={action: trail.snapshot() for action, trail in self.rejections.items()},
+            clock=self.clock,
         )
 
     def check(self) -> None:

@@ -16,7 +16,7 @@ from microos._base.backoff import Backoff
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.types import BootId, NodeId, SessionId
-from microos._kernel.consensus.retention import ClockReading, RetentionTimer
+from microos._kernel.consensus.retention import RetentionTimer
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.raft.diagnostics import BecameLeader
@@ -100,13 +100,7 @@ class TaskTimer:
         self._kernel.telemetry.subscribe(BecameLeader, self._on_elected)
         self._kernel.members.on_change(self._on_members_changed)
         self._kernel.tasks.on_start(self._run)
-        state_machine = self._state_machine
-        self._store.retention = RetentionTimer(
-            self._kernel, lambda: state_machine.clock, state_machine.next_removal, self._expire
-        )
-
-    async def _expire(self, reading: ClockReading) -> None:
-        await self._kernel.log.execute(TaskStateMachine, ExpireTasks(reading), timeout=TIMEOUT)
+        self._store.retention = RetentionTimer(self._kernel, self._state_machine, ExpireTasks)
 
     def _on_elected(self, event: BecameLeader) -> None:
         self._is_new_leader = True

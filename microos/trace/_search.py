@@ -364,14 +364,18 @@ class TraceIndex:
             self.entries[digest.id] = IndexedTrace(digest, summary)
             self._kinds.setdefault(_kind_of(digest), {})[digest.id] = size
             self._size += size
+        self.expire(oldest)
+        while len(self.entries) > limits.TRACE_INDEX_SIZE or self._size > limits.TRACE_INDEX_BYTES:
+            most_common = max(self._kinds.values(), key=len)
+            self.remove(next(iter(most_common)))
+
+    def expire(self, oldest: float) -> None:
+        """Drop the traces that started before the Unix time `oldest`."""
         while self.entries:
             first = next(iter(self.entries.values())).summary
             if first.time >= oldest:
                 break
             self.remove(first.id)
-        while len(self.entries) > limits.TRACE_INDEX_SIZE or self._size > limits.TRACE_INDEX_BYTES:
-            most_common = max(self._kinds.values(), key=len)
-            self.remove(next(iter(most_common)))
 
     def remove(self, id: str) -> None:
         if id in self.entries:

@@ -410,6 +410,7 @@ class Traces(Handle):
             await self._clock.sleep_until(next_second(self._clock.now()))
             self._recorder.synchronize()
             self._recorder.expire()
+            self._index.expire(self._clock.wall() - self._ttl)
             self._recorder.is_cpu_short = self._kernel.starvation.is_short
             self._kernel.runtime.counters["traces.dropped"] = self._recorder.dropped
             try:

@@ -367,7 +367,7 @@ EXEMPT = {
         AdvanceTasks CheckpointSession DataLoss DiscardChunks DurableTick ExpireSessions FenceSlots
         PausePublishing PauseRing ProposeRingEpoch RaiseClusterVersion RecordWallClock RemoveOrphan
         ReplacedHistory RestoreRing ResumeRing ResumeTtlClock SettleDelayedEvents SettleSlots
-        ExpireEvents ExpireTasks UpdateDataHolders UpdateInventory
+        ExpireCredentials ExpireEvents ExpireTasks UpdateDataHolders UpdateInventory
     """,
     "it only touches tables whose size has a limit of its own": """
         AddPeering AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode

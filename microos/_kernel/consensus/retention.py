@@ -13,16 +13,17 @@ Durable keys have a stricter clock (`kv/_durable/ttl_clock.py`), which turns wri
 downtime is known. Here writes go on, and the downtime only ages the records that precede it.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Protocol
 
 import msgspec
 import trio
 
 from microos._base.backoff import Backoff
 from microos._base.clock import next_second
+from microos._base.codec import encode
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos.errors import MicroosError
 from microos.raft.diagnostics import LeaderChanged
@@ -51,7 +52,10 @@ POLL_INTERVAL = 10.0
 WAIT_MAX = 1.0
 """Seconds for which reads, and a stopping leader, wait for a reading to be committed."""
 
+COMMIT_TIMEOUT = 5.0
+
 RETRY_BACKOFF = Backoff(0.02, 5.0)
+"""Its first delay also separates successful commands."""
 
 ClockTime = Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX)]
 _EpochTerm = tuple[int, int]
@@ -148,28 +152,31 @@ class RetentionClock(msgspec.Struct, array_like=True):
         return stamp + age - downtime
 
 
+class ExpiringStateMachine(Protocol):
+    number: int
+    clock: RetentionClock | None
+
+    def next_removal(self) -> float:
+        """Return the time on `clock` at which a record is due, or infinity if there is none."""
+
+
 class RetentionTimer:
     """Drives one state machine's `RetentionClock`. It runs on every member, but acts on the leader.
 
     Args:
-        get_clock: Returns the state machine's clock, if it has one yet.
-        next_removal: Returns the time on that clock at which a record is due, or infinity if the
-            state machine holds nothing that expires.
-        commit: Commits a command that records the reading and removes what is due.
+        command: Makes the command that records a reading and removes what is due.
     """
 
     def __init__(
         self,
         kernel: "Kernel",
-        get_clock: Callable[[], RetentionClock | None],
-        next_removal: Callable[[], float],
-        commit: Callable[[ClockReading], Awaitable[object]],
+        state_machine: ExpiringStateMachine,
+        command: Callable[[ClockReading], msgspec.Struct],
     ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
-        self._get_clock = get_clock
-        self._next_removal = next_removal
-        self._commit = commit
+        self._state_machine = state_machine
+        self._command = command
         self._offset = -inf
         """`RetentionClock.elapsed` minus this node's monotonic clock. It may be too low."""
         self._first_term: int | None = None
@@ -185,7 +192,7 @@ class RetentionTimer:
 
     def applied(self) -> None:
         """Take note that a command or a snapshot has changed the state machine."""
-        if (clock := self._get_clock()) is not None:
+        if (clock := self._state_machine.clock) is not None:
             offset = clock.elapsed - self._clock.now()
             # A new leader's reading may not be the first command of its term. Those before it lack
             # the downtime, and mustn't make us forget how much time has really passed.
@@ -198,7 +205,7 @@ class RetentionTimer:
     @property
     def is_up_to_date(self) -> bool:
         """Whether the last command is from the current term, rather than replayed."""
-        clock = self._get_clock()
+        clock = self._state_machine.clock
         return clock is not None and clock.term == self._current_term()
 
     async def wait_until_removed(self) -> None:
@@ -226,10 +233,10 @@ class RetentionTimer:
 
     def _due_at(self) -> float:
         """Return when the state machine needs a command, on this node's monotonic clock."""
-        next_removal = self._next_removal()
+        next_removal = self._state_machine.next_removal()
         if next_removal == inf:
             return inf
-        clock = self._get_clock()
+        clock = self._state_machine.clock
         if clock is None or clock.read_in != self._current_term():
             return -inf
         return next_removal + clock.downtime - self._offset + SLACK
@@ -237,7 +244,7 @@ class RetentionTimer:
     def _wake_at(self) -> float:
         """Return when to commit a reading or, if that is in the future, when to ask again."""
         due_at = self._due_at() if self._kernel.log.leads() else inf
-        clock = self._get_clock()
+        clock = self._state_machine.clock
         if clock is None or due_at == inf:
             return due_at
         now = self._clock.now()
@@ -269,8 +276,10 @@ class RetentionTimer:
         estimate = None
         if self._first_term not in (None, term[1]):
             estimate = clamp_time(self._clock.now() + self._offset)
+        command = self._command(ClockReading(term, clamp_time(self._clock.wall()), estimate))
         with self._kernel.telemetry.recorder.span(INTERNAL, "retention"):
-            await self._commit(ClockReading(term, clamp_time(self._clock.wall()), estimate))
+            number = self._state_machine.number
+            await self._kernel.log.submit(number, encode(command), timeout=COMMIT_TIMEOUT)
 
     async def _commit_last_reading(self) -> None:
         if self._wake_at() <= self._clock.now():
@@ -280,4 +289,5 @@ class RetentionTimer:
 
 
 def clamp_time(seconds: float) -> float:
+    """Return the nearest `ClockTime`, because a command with another couldn't be decoded."""
     return min(max(0.0, seconds), TIME_MAX)

@@ -743,6 +743,12 @@ class ConsumerCore:
             is_split: Whether a traffic split also gives a share to other instances than ours.
         """
         partition, event = self._mark_failed(stored, reason)
+        wait = UNDECODABLE_WAIT_IN_SPLIT if is_split else UNDECODABLE_WAIT
+        if event.undecodable_since and unix_time > event.undecodable_since + 2 * wait:
+            # A running consumer would have ended this wait long ago, so none was running. No
+            # deployment has had its chance in that time, and so the wait starts again.
+            event.undecodable_since = int(unix_time)
+
         # A wait normally starts now. But once one has timed out, later ones are backdated to its
         # start (`_futile_since`), or to their event's publication if that is later. Otherwise, a
         # hundred bad events would block their key for a hundred full waits.
@@ -750,7 +756,6 @@ class ConsumerCore:
         since = event.undecodable_since or max(published_at, self._futile_since)
         event.undecodable_since = int(min(since, unix_time))
 
-        wait = UNDECODABLE_WAIT_IN_SPLIT if is_split else UNDECODABLE_WAIT
         remaining = event.undecodable_since + wait - unix_time
         if remaining <= 0:
             self._futile_since = min(self._futile_since, event.undecodable_since)

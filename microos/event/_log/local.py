@@ -35,6 +35,7 @@ from microos.event._log.state_machine import (
     ClosedChunk,
     DiscardChunks,
     EventStateMachine,
+    ExpireEvents,
     PublishingPaused,
     PublishingResumed,
 )
@@ -131,12 +132,7 @@ class EventLog:
         self._has_old_entries = False
         """Whether the Raft log's files may still hold expired events."""
         self._may_erase_at = self._clock.now()
-        self._timer = RetentionTimer(
-            kernel,
-            lambda: self.state_machine.clock,
-            self.state_machine.next_removal,
-            publisher.expire,
-        )
+        self._timer = RetentionTimer(kernel, self.state_machine, ExpireEvents)
 
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from microos._kernel.consensus.batches import BatchWriter
-from microos._kernel.consensus.retention import ClockReading, clamp_time
+from microos._kernel.consensus.retention import clamp_time
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
 from microos.errors import UncertainError
 from microos.event._log.state_machine import (
     EventStateMachine,
-    ExpireEvents,
     PausePublishing,
     PublishEvents,
     PublishResult,
@@ -29,7 +28,7 @@ second. That would slow down lock and configuration updates, which use the same 
 """
 
 TIMEOUT = 5.0
-"""Seconds that the leader waits for its own commands to be committed."""
+"""Seconds that the leader waits for `PausePublishing` to be committed."""
 
 
 class EventPublisher:
@@ -68,10 +67,6 @@ class EventPublisher:
         await self._kernel.log.execute(
             EventStateMachine, PausePublishing(is_paused), timeout=TIMEOUT
         )
-
-    async def expire(self, reading: ClockReading) -> None:
-        """Remove the events that are too old."""
-        await self._kernel.log.execute(EventStateMachine, ExpireEvents(reading), timeout=TIMEOUT)
 
     async def _commit(
         self, requests: list[Sequence[bytes]], timeout: float, session: NodeSession | None
