@@ -179,6 +179,8 @@ class RetentionTimer:
         self._command = command
         self._offset = -inf
         """`RetentionClock.elapsed` minus this node's monotonic clock. It may be too low."""
+        self._offset_max = -inf
+        """The same, if the last command was applied as late as it can have been."""
         self._first_term: int | None = None
         """The first term in which this process has seen a leader."""
         self._sleep_scope = trio.CancelScope()
@@ -193,14 +195,25 @@ class RetentionTimer:
     def applied(self) -> None:
         """Take note that a command or a snapshot has changed the state machine."""
         if (clock := self._state_machine.clock) is not None:
-            offset = clock.elapsed - self._clock.now()
-            # A new leader's reading may not be the first command of its term. Those before it lack
-            # the downtime, and mustn't make us forget how much time has really passed.
-            self._offset = offset if clock.is_running else max(self._offset, offset)
+            self._update_offsets(clock)
         if self._reads_wait_until is not None and self._due_at() > self._clock.now():
             self._reads_wait_until = None
             self._waiting_reads.unpark_all()
         self._wake_if_sooner()
+
+    def _update_offsets(self, clock: RetentionClock) -> None:
+        # A new leader's reading may not be the first command of its term. Those before it lack the
+        # downtime, and mustn't make us forget how much time has really passed.
+        if clock.is_running:
+            self._offset = self._offset_max = -inf
+        self._offset = max(self._offset, clock.elapsed - self._clock.now())
+
+        # A command that was committed just before all processes were suspended reaches us a month
+        # later. We only know that it is newer than our last proof of being up to date.
+        group = self._kernel.log.group
+        confirmed_at = -inf if group is None else group.freshness.confirmed_at
+        offset_max = self._offset if confirmed_at == -inf else clock.elapsed - confirmed_at
+        self._offset_max = max(self._offset_max, offset_max)
 
     @property
     def is_up_to_date(self) -> bool:
@@ -273,10 +286,15 @@ class RetentionTimer:
 
     async def _commit_reading(self) -> None:
         term = self._current_term()
+        now = self._clock.now()
+        wall = self._clock.wall()
+        clock = self._state_machine.clock
         estimate = None
-        if self._first_term not in (None, term[1]):
-            estimate = clamp_time(self._clock.now() + self._offset)
-        command = self._command(ClockReading(term, clamp_time(self._clock.wall()), estimate))
+        if clock is not None and self._first_term not in (None, term[1]):
+            # The wall clock only chooses among the times that the monotonic clock allows.
+            by_wall = min(wall - clock.wall_offset, now + self._offset_max)
+            estimate = clamp_time(max(by_wall, now + self._offset))
+        command = self._command(ClockReading(term, clamp_time(wall), estimate))
         with self._kernel.telemetry.recorder.span(INTERNAL, "retention"):
             number = self._state_machine.number
             await self._kernel.log.submit(number, encode(command), timeout=COMMIT_TIMEOUT)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.sim
 
 HOUR = 3600.0
 DAY = 24 * HOUR
-LONG = 100 * DAY
+LONG = 90 * DAY
 """The virtual time that a scenario may take. The simulator can't count much further."""
 
 SLEEP_MAX = 40 * DAY
@@ -43,6 +43,8 @@ async def switch_off(cluster: Cluster, way: str, seconds: float) -> None:
         for number in numbers:
             cluster.restart(number, disk=way != "restore")
     await cluster.ready(120.0)
+    if way == "pause" and len(numbers) > 1:
+        await cluster.sleep(1.0)  # A follower may only now apply what preceded the pause.
     if backup:
         await cluster[cluster.leader()].restore(backup)
         await cluster.ready(120.0)
@@ -318,7 +320,9 @@ def test_the_series_of_a_removed_endpoint_expires_in_the_caller_and_in_the_clust
         name = f"microos_{metric}_duration_seconds"
         endpoints = ("orders.count_0", "orders.count_1")
         found = {each: await cluster[0].metrics.cluster(name, endpoint=each) for each in endpoints}
-        return {key: each.distribution.count for key, each in found.items() if each.distribution.count}
+        return {
+            key: each.distribution.count for key, each in found.items() if each.distribution.count
+        }
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
