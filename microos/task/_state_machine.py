@@ -31,6 +31,7 @@ Models: the queues, limits and unique jobs of Oban and River, and RQ's `depends_
 
 from collections.abc import Iterable, Iterator
 from math import inf
+from typing import Any
 
 import msgspec
 
@@ -87,6 +88,9 @@ class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
     workers: WorkerTableState = msgspec.field(default_factory=WorkerTableState)
     dependencies: DependenciesState = msgspec.field(default_factory=DependenciesState)
     schedules: dict[str, ScheduleRecord] = {}
+    limits_work: bool = False
+    client_functions: dict[str, Any] = {}
+    """Unused since 0.6. These two keep the later fields at their positions in stored data."""
     clock: RetentionClock | None = None
 
 

@@ -8,7 +8,6 @@ import pytest
 
 import microos
 from microos import Service
-from microos.errors import LimitError, RejectedError
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -63,6 +62,7 @@ def files_with(cluster: Cluster, text: str) -> list[str]:
 
 
 @pytest.mark.guarantee("durable-events", "Retention")
+@pytest.mark.slow
 def test_a_quiet_log_removes_an_event_from_reads_and_disks_and_then_rests() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -169,11 +169,11 @@ def test_a_wall_clock_that_steps_in_a_running_cluster_is_not_downtime() -> None:
     run_cluster(scenario, 3, within=LONG)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["stop", "crash", "pause"])
 def test_downtime_does_not_use_up_the_wait_for_code_that_can_decode_an_event(
-    way: str, monkeypatch: pytest.MonkeyPatch
+    way: str,
 ) -> None:
-    monkeypatch.setattr("microos.event._groups.delivery.UNDECODABLE_WAIT", 60.0)
     service = Service("mailer")
 
     @service.on("reset", group="mailer", durable=True)
@@ -188,9 +188,9 @@ def test_downtime_does_not_use_up_the_wait_for_code_that_can_decode_an_event(
 
         await switch_off(cluster, way, HOUR)
 
-        await cluster.sleep(40.0)
+        await cluster.sleep(240.0)
         assert not await cluster[0].events.dead_letters("mailer")
-        await cluster.sleep(50.0)
+        await cluster.sleep(90.0)
         assert await cluster[0].events.dead_letters("mailer")
 
     run_cluster(scenario, 1, services=lambda _: [service], within=LONG)
@@ -272,33 +272,7 @@ def test_a_schedule_that_a_running_cluster_finds_unclaimed_for_30_days_is_forgot
     run_cluster(scenario, 1, services=lambda _: [nightly([])], within=LONG)
 
 
-# Names.
-
-
-def test_empty_durable_buckets_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("microos._base.limits.KV_DURABLE_BUCKETS_MAX", 3)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        kv = cluster[1].kv
-        kept = kv.bucket("kept", int, durable=True)
-        await kept.put("key", 1)
-        reused = kv.bucket("reused", int, durable=True)
-        for bucket in (reused, *[kv.bucket(f"job-{n}", int, durable=True) for n in range(10)]):
-            await bucket.put("key", 1)
-            await bucket.delete("key")
-
-        await reused.put("key", 2)
-        await kv.bucket("last", int, durable=True).put("key", 3)
-
-        assert [await kept.get("key"), await reused.get("key")] == [1, 2]
-        for name in ("kept", "reused"):
-            with pytest.raises(RejectedError, match="is durable"):
-                await kv.bucket(name, int).put("key", 0)
-        with pytest.raises(LimitError, match="clear those"):
-            await kv.bucket("one-too-many", int, durable=True).put("key", 4)
-
-    run_cluster(scenario, 3)
+# Metrics.
 
 
 def release(number: int) -> Service:

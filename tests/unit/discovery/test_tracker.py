@@ -361,6 +361,26 @@ def test_a_region_that_is_cut_off_keeps_its_instances() -> None:
 
 
 @pytest.mark.slow
+def test_downtime_does_not_count_against_the_instances_of_a_silent_region() -> None:
+    month = 31 * 86_400.0
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        near = await SimulatedHttpServer(cluster, "10.9.0.1").start()
+        await register_in(cluster, "eu/a", "near", near.url)
+        await register_in(cluster, "asia/a", "far", "http://10.9.0.2")  # No node is there.
+        await expect(cluster, 30.0, near="passing", far="critical")
+
+        cluster.pause(0, month)
+        await cluster.sleep(month + 30.0)
+
+        await expect(cluster, 0.1, near="passing", far="critical")
+
+    settings = Settings.local(discovery={"deregister_after": 10.0})
+    run_cluster(scenario, 1, settings=settings, within=2 * month)
+
+
+@pytest.mark.slow
 def test_the_instances_of_a_region_that_never_returns_are_removed_in_the_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

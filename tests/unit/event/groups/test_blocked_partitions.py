@@ -54,8 +54,12 @@ def test_a_group_waits_for_missing_events_until_they_expire(
     async def mail(order: int) -> None:
         handled.append(order)
 
-    async def load_open_chunk(log: EventLog, chunk: ClosedChunk | EventChunk) -> EventChunk | None:
-        return None if isinstance(chunk, ClosedChunk) else chunk
+    load, missing = EventLog.load, list[ClosedChunk]()
+
+    async def load_others(log: EventLog, chunk: ClosedChunk | EventChunk) -> EventChunk | None:
+        if not missing:
+            missing.append(log.state_machine.closed[0])
+        return None if chunk in missing else await load(log, chunk)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -63,13 +67,13 @@ def test_a_group_waits_for_missing_events_until_they_expire(
         await cluster[0].events.topic("order").publish(1)
         await cluster.sleep(15.0)
         await cluster[0].events.topic("order").publish(2)
-        monkeypatch.setattr(EventLog, "load", load_open_chunk)
+        monkeypatch.setattr(EventLog, "load", load_others)
 
         await start_client(cluster, 1)
 
         await cluster.sleep(65.0)
         assert handled == []
-        await cluster[0].events.retention(seconds=60)
+        await cluster[0].events.retention(seconds=78)  # This only removes the first event.
         await cluster.wait_until(lambda: bool(handled), 5.0)
         assert handled == [2]
 

@@ -1,0 +1,50 @@
+"""The names of empty durable buckets make room for new ones."""
+
+from __future__ import annotations
+
+import pytest
+
+from microos.errors import LimitError, RejectedError
+from microos.kv._durable.state_machine import DurableNames, ReleaseDurableBuckets
+from tests.support.simulator.scenario import Cluster, run_cluster
+
+pytestmark = pytest.mark.sim
+
+
+def test_empty_durable_buckets_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos._base.limits.KV_DURABLE_BUCKETS_MAX", 3)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        kv = cluster[1].kv
+        kept = kv.bucket("kept", int, durable=True)
+        await kept.put("key", 1)
+        reused = kv.bucket("reused", int, durable=True)
+        for bucket in (reused, *[kv.bucket(f"job-{n}", int, durable=True) for n in range(10)]):
+            await bucket.put("key", 1)
+            await bucket.delete("key")
+
+        await reused.put("key", 2)
+        await kv.bucket("last", int, durable=True).put("key", 3)
+
+        assert [await kept.get("key"), await reused.get("key")] == [1, 2]
+        for name in ("kept", "reused"):
+            with pytest.raises(RejectedError, match="is durable"):
+                await kv.bucket(name, int).put("key", 0)
+        with pytest.raises(LimitError, match="clear those"):
+            await kv.bucket("one-too-many", int, durable=True).put("key", 4)
+
+    run_cluster(scenario, 3)
+
+
+def test_a_bucket_whose_write_has_crossed_the_release_gets_its_name_back() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[1]
+        await node.kv.bucket("carts", int, durable=True).put("key", 1)
+
+        await node._kernel.log.execute(DurableNames, ReleaseDurableBuckets(("carts",)), timeout=5.0)
+
+        await cluster.wait_until(lambda: node.kv.is_durable("carts"), 5.0)
+
+    run_cluster(scenario, 3)
