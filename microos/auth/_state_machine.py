@@ -116,8 +116,8 @@ class _AuthState(msgspec.Struct, frozen=True, array_like=True):
     audit: AuditSnapshot | None = None
     login_audit: AuditSnapshot | None = None
     rejections: dict[str, AuditSnapshot] = {}
-    invalidated: int = 0
-    """Unused since 0.6. It keeps the later fields at their positions in stored data."""
+    reserved: int = 0
+    """Unused. It keeps the later fields at their positions in stored data."""
     clock: RetentionClock | None = None
 
 

@@ -31,9 +31,9 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     """The ID of the last task that the schedule enqueued."""
     missed: Number = 0
     overlapped: Number = 0
-    machine: str = ""
-    is_orphan: bool = False
-    """Unused since 0.6. These two keep the later fields at their positions in stored data."""
+    reserved: str = ""
+    reserved_2: bool = False
+    """Unused. These two keep the later fields at their positions in stored data."""
     unclaimed_days: Number = 0
     reviewed_at: UnixTime = 0.0
     """When `unclaimed_days` last grew."""

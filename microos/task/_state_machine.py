@@ -88,9 +88,9 @@ class _TaskSnapshot(msgspec.Struct, frozen=True, array_like=True):
     workers: WorkerTableState = msgspec.field(default_factory=WorkerTableState)
     dependencies: DependenciesState = msgspec.field(default_factory=DependenciesState)
     schedules: dict[str, ScheduleRecord] = {}
-    limits_work: bool = False
-    client_functions: dict[str, Any] = {}
-    """Unused since 0.6. These two keep the later fields at their positions in stored data."""
+    reserved: bool = False
+    reserved_2: dict[str, Any] = {}
+    """Unused. These two keep the later fields at their positions in stored data."""
     clock: RetentionClock | None = None
 
 

@@ -420,12 +420,11 @@ class EventLog:
     def _erase_old_entries(self) -> None:
         # An event also sits in the Raft log entry that published it, and maybe in a snapshot. A
         # busy cluster replaces those within minutes, but a quiet one would keep them for years.
-        log = self._kernel.log
+        group = self._kernel.log.member_group
         is_due = self._has_old_entries and self._clock.now() >= self._may_erase_at
-        if is_due and log.is_ready and log.member_group is not None:
+        if is_due and group is not None and group.consensus.erase_applied():
             self._has_old_entries = False
             self._may_erase_at = self._clock.now() + ERASE_INTERVAL
-            log.member_group.consensus.storage.erase_applied()
 
     async def _pause_or_resume(self) -> None:
         """Pause publishing while the voters that have space aren't a majority.

@@ -185,10 +185,5 @@ class RaftStorage:
         ended = self._clock.now()
         self._latencies.append((ended, ended - started))
 
-    def erase_applied(self) -> None:
-        """Start replacing the files that hold applied entries with a snapshot."""
-        if not self.is_stopped:
-            self.snapshots.erase_applied()
-
     def snapshot_if_due(self) -> None:
         self.snapshots.take_if_due(is_disk_full=self.status == "full")

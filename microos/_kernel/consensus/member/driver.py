@@ -283,6 +283,13 @@ class RaftDriver:
     def queues(self) -> tuple[QueueStatistics, ...]:
         return self.inbox.statistics(), self.requests.statistics(), self.storage.statistics()
 
+    def erase_applied(self) -> bool:
+        """Start replacing the applied entries on disk with a snapshot, unless we aren't running."""
+        is_running = self._context is not None and not self.storage.is_stopped
+        if is_running:
+            self.storage.snapshots.erase_applied()
+        return is_running
+
     # Scheduling.
 
     async def run(self) -> None:
