@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from microos._kernel.consensus.batches import BatchWriter
+from microos._kernel.consensus.retention import clamp_time
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
@@ -71,7 +72,8 @@ class EventPublisher:
         self, requests: list[Sequence[bytes]], timeout: float, session: NodeSession | None
     ) -> list[PublishResult]:
         batch = tuple(record for records in requests for record in records)
-        command = PublishEvents(batch, closes_old_chunk=True)
+        wall = clamp_time(self._kernel.runtime.clock.wall())
+        command = PublishEvents(batch, closes_old_chunk=True, wall=wall)
         result = await self._kernel.log.execute(
             EventStateMachine, command, timeout=timeout, session=session
         )

@@ -4,11 +4,4 @@ from __future__ import annotations
 
 from tests.support.pairs.defects import Defect
 
-DEFECTS = (
-    Defect(
-        "a quiet log keeps expired events",
-        needs="month_off",
-        symptoms=("first use of retention",),
-        example="month_off",
-    ),
-)
+DEFECTS: tuple[Defect, ...] = ()
