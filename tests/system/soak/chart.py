@@ -31,7 +31,7 @@ def render(run: Run) -> str:
         f'<text x="12" y="22" font-weight="bold">The example shop for {setup.minutes:g} minutes '
         f"at {setup.rate:g} requests per second</text>",
         '<text x="12" y="42">Black lines are the trends and levels that are judged, '
-        "and orange ticks are kills.</text>",
+        "dots are rests, and orange ticks are kills.</text>",
     ]
     for number, measure in enumerate(measures):
         row, column = divmod(number, COLUMNS)
@@ -42,7 +42,7 @@ def render(run: Run) -> str:
 
 def _plot(run: Run, measure: Trend | Measure) -> Iterator[str]:
     if isinstance(measure, Trend):
-        growth = f"{measure.growth:+.2f}"
+        growth = "" if isnan(measure.growth) else f"{measure.growth:+.2f}"
         judged = [(run.warm_up, run.seconds, measure.first, measure.last)]
     else:
         growth = f"{run.growth(measure):+.1%}"
@@ -78,6 +78,8 @@ def _plot(run: Run, measure: Trend | Measure) -> Iterator[str]:
     yield f'<path d="{kills}" stroke="{KILL}"/>'
     points = " ".join(f"{x(time)},{y(value)}" for time, value in values.items())
     yield f'<polyline points="{points}" fill="none" stroke="{LINE}"/>'
+    for time, value in measure.at_rests if isinstance(measure, Trend) else ():
+        yield f'<circle cx="{x(time)}" cy="{y(value)}" r="3" fill="{JUDGED}"/>'
     for start, end, first, last in judged:
         if not isnan(first):
             line = f"M{x(start)} {y(first)}L{x(end)} {y(last)}"

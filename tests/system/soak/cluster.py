@@ -43,7 +43,7 @@ SHORTENED = {
     "raft.snapshot_after_bytes": 512 * 1024,
     "raft.trailing_bytes": 512 * 1024,
     "task.result_ttl": 180,
-    "trace.ttl": 300,
+    "trace.ttl": 60,  # A rest has to outlast the spans.
     "kv.tombstone_window": 300,
     "gossip.reconnect_timeout": 600,
     "limits.INSTANCE_CHANGES_MAX": 500,

@@ -29,6 +29,7 @@ from tests.system.soak.records import (
     Expectation,
     Export,
     FailedRequest,
+    Journal,
     Purchase,
     is_shed,
     mail_ids,
@@ -92,8 +93,9 @@ def _error_kind(status: int, content: bytes) -> str:
 class Customers:
     """Sends requests without retrying them, each on a new connection as a proxy would."""
 
-    def __init__(self, servers: Sequence[Server]) -> None:
+    def __init__(self, servers: Sequence[Server], journal: Journal) -> None:
         self._servers = servers
+        self._journal = journal
         self._pool = ThreadPoolExecutor(max_workers=512)
         self._tokens: dict[str, str] = {}
         self._logged_in_at: dict[str, float] = {}
@@ -109,9 +111,9 @@ class Customers:
         self.exports: list[str] = []
         self.notes: dict[str, str] = {}
         self.open_checkouts: dict[str, float] = {}
+        """When each checkout was made, until the bookkeeper is done with it."""
         self.open_notes: dict[str, float] = {}
-        """When each checkout and note was made, until the bookkeeper is done with it."""
-        self._started = time.monotonic()
+        """Likewise, but by the journal's clock, because a note meets no faults during a rest."""
 
     def request(self, method: str, path: str, customer: str = "", body: object = None) -> Any:
         headers = {"Content-Type": "application/json"}
@@ -205,7 +207,7 @@ class Customers:
         text = uuid4().hex
         self.request("PUT", f"/notes/{name}?text={text}")
         self.notes[name] = text
-        self.open_notes[name] = time.monotonic()
+        self.open_notes[name] = self._journal.now()
 
     def _export(self, customer: str) -> None:
         export_id = uuid4().hex
@@ -230,9 +232,10 @@ class Customers:
             try:
                 action(customer)
             except Exception as error:
+                end = self._journal.now()
                 failure = FailedRequest(
-                    start=round(due - self._started, 2),
-                    end=round(time.monotonic() - self._started, 2),
+                    start=round(end - (time.monotonic() - due), 2),
+                    end=end,
                     action=getattr(action, "func", action).__name__.lstrip("_"),
                     server=getattr(error, "server", ""),
                     kind=getattr(error, "kind", type(error).__name__),
@@ -251,13 +254,14 @@ class Customers:
         actions = itertools.cycle(
             [self._browse, self._order, self._browse, self._list_orders, self._order]
         )
-        due = logged_in = self._started = time.monotonic()
-        while not stopping.wait(due - time.monotonic()):
+        due = logged_in = 0.0
+        while self._journal.wait_until(due, stopping):
+            since = time.monotonic() - (self._journal.now() - due)
             if due - logged_in >= LOGIN_INTERVAL:
                 logged_in = due
-                self._send(self._log_in, min(CUSTOMERS, key=self._logged_in_at.__getitem__), due)
+                self._send(self._log_in, min(CUSTOMERS, key=self._logged_in_at.__getitem__), since)
             else:
-                self._send(next(actions), random.choice(CUSTOMERS), due)
+                self._send(next(actions), random.choice(CUSTOMERS), since)
             due += 1 / rate
 
     def interrupt(self, kill: Callable[[], None]) -> int:
@@ -269,6 +273,10 @@ class Customers:
         in_flight = len(self._unanswered)
         kill()
         return in_flight
+
+    @property
+    def are_answered(self) -> bool:
+        return not self._unanswered
 
     def close(self) -> None:
         """Wait for the requests in flight."""
@@ -286,11 +294,12 @@ class Bookkeeper:
     bookkeeper who has fallen behind can read them.
     """
 
-    def __init__(self, shop: Shop, customers: Customers) -> None:
+    def __init__(self, shop: Shop, customers: Customers, journal: Journal) -> None:
         address = shop.steady.address
         self._connect = partial(ControlClient, address, cluster=CLUSTER, timeout=TIMEOUT)
         self._shop = shop
         self._customers = customers
+        self._journal = journal
         self._awaited: set[str] = set()
         self._checkouts: dict[str, Checkout] = {}
         self._notes: dict[str, str | None] = {}
@@ -320,7 +329,7 @@ class Bookkeeper:
         """Record how the old checkouts have ended, and return whether none is left."""
         remaining = self._customers.open_checkouts
         with self._connect() as client:
-            for order_id in _older_than(CHECKOUT_AGE, remaining):
+            for order_id in _made_before(time.monotonic() - CHECKOUT_AGE, remaining):
                 checkout = self._checkouts.get(order_id)
                 if checkout is None or not checkout.is_settled:
                     checkout = Checkout(**_call(client, "office.read_checkout", order_id=order_id))
@@ -332,7 +341,7 @@ class Bookkeeper:
 
     def read_notes(self, age: float = CYCLE) -> None:
         """Read back and delete the notes that are old enough to have met every fault."""
-        names = _older_than(age, self._customers.open_notes)
+        names = _made_before(self._journal.now() - age, self._customers.open_notes)
         with self._connect() as client:
             found = _call(client, "office.read_notes", names=names)
             for name in names:
@@ -342,11 +351,16 @@ class Bookkeeper:
         for name in names:
             del self._customers.open_notes[name]
 
-    def finish(self) -> bool:
-        """Do what is left after the load has stopped, and return whether that was everything."""
-        self.read_notes(age=0.0)
+    def catch_up(self) -> bool:
+        """Settle what can be settled, and return whether the shop has no work left."""
+        are_answered = self._customers.are_answered
         are_exported = set(self._customers.exports) <= {each.id for each in self._exports()}
-        return all([self.reconcile(), self.settle_checkouts(), are_exported])
+        return all([are_answered, self.reconcile(), self.settle_checkouts(), are_exported])
+
+    def finish(self) -> bool:
+        """Do what is left after the load has ended, and return whether that was everything."""
+        self.read_notes(age=0.0)
+        return self.catch_up()
 
     def _exports(self) -> list[Export]:
         return msgspec.json.Decoder(Export).decode_lines(self._shop.exports.read_bytes())
@@ -382,8 +396,8 @@ class Bookkeeper:
         )
 
 
-def _older_than(age: float, times: dict[str, float]) -> list[str]:
-    return [name for name, made in times.copy().items() if time.monotonic() - made >= age]
+def _made_before(limit: float, times: dict[str, float]) -> list[str]:
+    return [name for name, made in times.copy().items() if made <= limit]
 
 
 def _call(client: ControlClient, endpoint: str, **keywords: object) -> Any:

@@ -9,10 +9,13 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
 
+from microos._base import limits
 from tests.system.soak.records import SAMPLE_INTERVAL, Heap
 
 STARTUP_TIME = 30.0
@@ -20,6 +23,9 @@ STARTUP_TIME = 30.0
 
 LEAK_RATE = 3 * 1024
 """The bytes per second that a planted leak keeps, or under 2 KiB for each request of a worker."""
+
+QUIET = "quiet"
+"""The name of the file that tells the probes that the shop is resting, and has no work left."""
 
 
 class _MallocInfo(ctypes.Structure):
@@ -72,13 +78,48 @@ def _publish() -> None:
     gc.collect()
     gc.freeze()  # Searching the modules in every collection would show in the latency.
     leaked = []
+    was_quiet = False
     while True:
-        if path.with_suffix(".leak").exists():
+        is_quiet = path.with_name(QUIET).exists()
+        if is_quiet and not was_quiet:
+            _make_snapshot_due()
+        was_quiet = is_quiet
+        if path.with_suffix(".leak").exists() and not is_quiet:
             leaked.append(os.urandom(int(LEAK_RATE * SAMPLE_INTERVAL)))
         draft = path.with_suffix(".new")
         draft.write_bytes(msgspec.json.encode(measure()))
         draft.replace(path)
         time.sleep(SAMPLE_INTERVAL)
+
+
+def _make_snapshot_due() -> None:
+    """Have the agent compact its Raft log after the next commit.
+
+    The log grows by about a MiB of memory from one snapshot to the next, and stays wherever it was
+    when the load stopped. Two rests could therefore differ by the whole limit. We only pretend that
+    the log is long, so that it still shows if a long log doesn't lead to a snapshot.
+    """
+    if "microos._kernel.consensus.disk.snapshots" not in sys.modules:
+        return
+    from microos._kernel.consensus.disk.snapshots import RaftSnapshots
+
+    def take_once(self: RaftSnapshots, *, is_disk_full: bool) -> None:
+        RaftSnapshots.take_if_due = take_if_due  # type: ignore[method-assign]
+        self.bytes_since_mark += limits.SNAPSHOT_MAX
+        take_if_due(self, is_disk_full=is_disk_full)
+
+    take_if_due = RaftSnapshots.take_if_due
+    if take_if_due.__name__ != take_once.__name__:  # Only a member ever calls it.
+        RaftSnapshots.take_if_due = take_once  # type: ignore[method-assign]
+
+
+@contextmanager
+def quiet(folder: Path) -> Iterator[None]:
+    (folder / QUIET).touch()
+    try:
+        yield
+    finally:
+        (folder / QUIET).unlink()
 
 
 def read(folder: Path, pid: int) -> Heap | None:

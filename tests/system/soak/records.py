@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Literal
 
@@ -97,6 +99,16 @@ class Sample(msgspec.Struct, frozen=True, tag="sample"):
     """Milliseconds of CPU time that a fixed loop took, which measures the machine's speed."""
 
 
+class Rest(msgspec.Struct, frozen=True, tag="rest"):
+    """The steady server's resource use without load or faults, once all work was done."""
+
+    time: float
+    """The seconds of load that came before."""
+    duration: float
+    readings: list[Usage]
+    """Several for each process."""
+
+
 class Fault(msgspec.Struct, frozen=True, tag="fault"):
     time: float
     kind: str
@@ -179,7 +191,7 @@ class Books(msgspec.Struct, frozen=True, tag="books"):
     read_keys: dict[str, str | None]
 
 
-Record = Setup | Sample | Fault | Recovery | Leak | Problem | Books
+Record = Setup | Sample | Rest | Fault | Recovery | Leak | Problem | Books
 
 
 def is_shed(kind: str) -> bool:
@@ -198,16 +210,41 @@ def mail_ids(order_id: str) -> set[str]:
 
 
 class Journal:
-    """A thread-safe writer that saves each record immediately, so an aborted run keeps them."""
+    """A thread-safe writer that saves each record immediately, so an aborted run keeps them.
+
+    It is also the clock of the run, which only advances under load. A rest therefore leaves no gap
+    in the samples, and takes nothing from the half hour in which a leak has to show.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock = threading.Lock()
-        self._started = time.monotonic()
+        self._origin = time.monotonic()
+        self._stopped_at: float | None = 0.0
 
     def now(self) -> float:
-        """Return the seconds since the journal was created."""
-        return round(time.monotonic() - self._started, 2)
+        """Return the seconds of load so far."""
+        stopped_at = self._stopped_at
+        return round(time.monotonic() - self._origin, 3) if stopped_at is None else stopped_at
+
+    def start_clock(self) -> None:
+        self._origin = time.monotonic() - self.now()
+        self._stopped_at = None
+
+    @contextmanager
+    def clock_stopped(self) -> Iterator[None]:
+        self._stopped_at = self.now()
+        try:
+            yield
+        finally:
+            self.start_clock()
+
+    def wait_until(self, due: float, stopping: threading.Event) -> bool:
+        """Wait until the clock runs and has reached `due`. Return False if the run ends first."""
+        while not stopping.wait(due - self.now() if self._stopped_at is None else 0.1):
+            if self._stopped_at is None and self.now() >= due:
+                return True
+        return False
 
     def add(self, record: Record) -> None:
         with self._lock, self._path.open("ab") as file:

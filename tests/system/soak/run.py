@@ -10,7 +10,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -28,10 +28,11 @@ from tests.system.soak.records import (
     Leak,
     Problem,
     Recovery,
+    Rest,
     Sample,
     Setup,
 )
-from tests.system.soak.verdict import CYCLE
+from tests.system.soak.verdict import CYCLE, rest_times
 
 RECONCILE_INTERVAL = 3.0
 
@@ -47,6 +48,15 @@ CALLS_AFTER_ROLLBACK = 50
 FINISH_TIMEOUT = 600.0
 """Seconds for the work that remains after the load, which may include a backlog of long tasks."""
 
+REST_TIME = 120.0
+"""Seconds that a rest takes, unless the shop needs unusually long to finish its work.
+
+Results and events expire throughout a rest, so only rests of the same length can be compared.
+"""
+
+READINGS = 3
+"""How often each process is measured at the end of a rest."""
+
 DRAIN_TIME = 1.0
 """Seconds between taking a server out of the load balancer and stopping it."""
 
@@ -61,23 +71,23 @@ class Faults:
         # Restarts would hide a leak, so these two of the steady server's workers are left alone.
         self.spared = set(shop.steady.workers()[:2])
         self._canary_due = 0.0
-
-    def run(self, seconds: float) -> None:
-        faults = itertools.cycle(
+        self._faults = itertools.cycle(
             [self._kill_leader, self._restart_all, self._kill_workers, self._kill_follower]
         )
-        due = FAULT_INTERVAL / 2
-        while max(due, self._journal.now()) < seconds:
-            time.sleep(max(0.0, due - self._journal.now()))
+        self._due = FAULT_INTERVAL / 2
+
+    def run_until(self, seconds: float) -> None:
+        while max(self._due, self._journal.now()) < seconds:
+            time.sleep(max(0.0, self._due - self._journal.now()))
             try:
                 self._restart_crashed()
-                next(faults)()
+                next(self._faults)()
                 if self._journal.now() >= self._canary_due:
                     self._canary_due += CANARY_INTERVAL
                     self._release_canary()
             except (AssertionError, MicroosError, OSError, subprocess.TimeoutExpired) as error:
                 self._report(str(error))
-            due += FAULT_INTERVAL
+            self._due += FAULT_INTERVAL
         time.sleep(max(0.0, seconds - self._journal.now()))
         self._restart_crashed()
 
@@ -218,9 +228,11 @@ def soak(setup: Setup, samples: Path, port: int, shop_cores: Sequence[int]) -> N
     shop.sent_mails.touch()
     shop.exports.touch()
     shop.steady.probes.mkdir()
-    customers = Customers(shop.all)
-    bookkeeper = Bookkeeper(shop, customers)
+    journal = Journal(samples)
+    customers = Customers(shop.all, journal)
+    bookkeeper = Bookkeeper(shop, customers, journal)
     stopping = threading.Event()
+    job_locks: list[threading.Lock] = []
 
     def is_serving() -> bool:
         with suppress(OSError, RequestFailedError):
@@ -238,15 +250,44 @@ def soak(setup: Setup, samples: Path, port: int, shop_cores: Sequence[int]) -> N
         journal.add(Sample(journal.now(), processes, disk, logged, latencies, errors, calibration))
 
     def repeat(job: Callable[[], object], interval: float) -> None:
-        while not stopping.wait(interval):
+        job_locks.append(lock := threading.Lock())
+        while journal.wait_until(journal.now() + interval, stopping):
             try:
-                job()
+                with lock:
+                    job()
             except Exception as error:
                 # Faults break measurements too. The verdict notices lasting gaps.
                 print(
                     f"{journal.now():.0f} s: will retry {job.__name__}: {error!r}",
                     flush=True,
                 )
+
+    def rest() -> None:
+        """Pause the load, let the shop finish its work, and measure what it still holds."""
+        began = time.monotonic()
+        with journal.clock_stopped(), ExitStack() as stack:
+            for lock in job_locks:  # Two bookkeepers must not settle the same reservation.
+                stack.enter_context(lock)
+            try:
+                eventually(has_caught_up, "the shop has no work left", timeout=FINISH_TIMEOUT)
+            except AssertionError as error:
+                journal.add(Problem(journal.now(), str(error)))
+                return
+            stack.enter_context(probe.quiet(shop.steady.probes))
+            # Once the agent's probe has noticed the quiet, the next commit leads to a snapshot.
+            time.sleep(1.5 * SAMPLE_INTERVAL)
+            commit = partial(shop.steady.ask, "config.set", path="soak.rest", value=journal.now())
+            persistently(commit, "the log takes a commit")
+            time.sleep(max(0.0, began + REST_TIME - READINGS * SAMPLE_INTERVAL - time.monotonic()))
+            readings = []
+            for _ in range(READINGS):
+                time.sleep(SAMPLE_INTERVAL)
+                readings += shop.steady.usage()
+            journal.add(Rest(journal.now(), round(time.monotonic() - began, 1), readings))
+
+    def has_caught_up() -> bool:
+        time.sleep(RECONCILE_INTERVAL)
+        return bookkeeper.catch_up()
 
     try:
         for server in shop.all:
@@ -258,8 +299,8 @@ def soak(setup: Setup, samples: Path, port: int, shop_cores: Sequence[int]) -> N
         eventually(is_serving, "the shop serves requests", timeout=RECOVERY_TIMEOUT)
         customers.sign_up()
 
-        journal = Journal(samples)
         journal.add(setup)
+        journal.start_clock()
         jobs: list[Callable[[], None]] = [
             partial(customers.run, setup.rate, stopping),
             partial(repeat, customers.send_checkout, load.CHECKOUT_INTERVAL),
@@ -278,7 +319,10 @@ def soak(setup: Setup, samples: Path, port: int, shop_cores: Sequence[int]) -> N
             pid = min(faults.spared)
             probe.plant_leak(shop.steady.probes, pid)
             journal.add(Leak(pid))
-        faults.run(60 * setup.minutes)
+        for due in rest_times(setup):
+            faults.run_until(due)
+            rest()
+        faults.run_until(60 * setup.minutes)
         stopping.set()
         for thread in threads:
             thread.join()

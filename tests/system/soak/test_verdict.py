@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from xml.etree import ElementTree
 
@@ -11,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support import resource_usage as system
-from tests.system.soak import chart, records
+from tests.system.soak import chart, probe, records
 from tests.system.soak.records import (
     STEADY,
     Books,
@@ -24,11 +25,12 @@ from tests.system.soak.records import (
     Purchase,
     Record,
     Recovery,
+    Rest,
     Sample,
     Setup,
     Usage,
 )
-from tests.system.soak.verdict import BLOCK_SIZE, MEASURES, MIB, PROBED_ROLES, Run
+from tests.system.soak.verdict import BLOCK_SIZE, MEASURES, MIB, PROBED_ROLES, Run, rest_times
 
 PEN = Purchase("o1", "ann", "pen", 2)
 BOOK = Purchase("o2", "bob", "book", 1)
@@ -86,10 +88,28 @@ def healthy(minute: float) -> Sample:
     return Sample(60 * minute, processes, disk, MIB, [latency] * 100, [], 5.0)
 
 
-def hour(sample: Callable[[float], Sample] = healthy, books: Books = BOOKS) -> list[Record]:
-    samples = [sample(number / 6) for number in range(1, 361)]
+def hour(
+    sample: Callable[[float], Sample] = healthy,
+    books: Books = BOOKS,
+    *,
+    resting: Callable[[float], list[Usage]] | None = None,
+    minutes: int = 60,
+) -> list[Record]:
+    """Return the records of a run. By default, a rest finds what a sample would have."""
+    setup = Setup(minutes, 10, "", [])
+    samples = [sample(number / 6) for number in range(1, 6 * minutes + 1)]
+    readings = resting or (lambda minute: sample(minute).processes)
+    rests = [Rest(time, 120, readings(time / 60)) for time in rest_times(setup)]
     faults = [Fault(40, "leader kill", "second", 3), Fault(80, "canary rollback", "canary")]
-    return [Setup(60, 10, "", []), *samples, *faults, Recovery(50), books]
+    return [setup, *samples, *rests, *faults, Recovery(50), books]
+
+
+def with_more(minute: float, mib: float) -> list[Usage]:
+    """Return the healthy processes, with that much more live memory in the lasting worker."""
+    agent, worker, *others = healthy(minute).processes
+    assert worker.heap is not None
+    heap = replace(worker.heap, malloc=worker.heap.malloc + int(mib * MIB))
+    return [agent, replace(worker, heap=heap), *others]
 
 
 def test_a_run_that_levels_off_passes() -> None:
@@ -125,6 +145,79 @@ def test_a_leak_in_one_process_fails(
     (failure,) = Run(hour(leaking)).failures()
 
     assert failure.startswith(expected)
+
+
+def test_buffers_that_grow_under_load_but_drain_at_each_rest_pass() -> None:
+    def busier(minute: float) -> Sample:
+        return replace(healthy(minute), processes=with_more(minute, minute / 10))
+
+    assert Run(hour(busier, resting=lambda minute: with_more(minute, 0))).failures() == []
+
+
+def test_draining_buffers_cannot_hide_a_leak() -> None:
+    records = hour(resting=lambda minute: with_more(minute, 0.04 * minute))
+
+    assert Run(records).failures() == ["Live memory in MiB, steady worker 2: grew by 1.20"]
+
+
+@pytest.mark.parametrize("odd_minute", [30, 45, 60])
+@pytest.mark.parametrize(("leaked", "oddity"), [(0.9, 5), (0.9, -5), (1.1, 5), (1.1, -5)])
+def test_one_odd_rest_changes_no_verdict(odd_minute: int, leaked: float, oddity: float) -> None:
+    def resting(minute: float) -> list[Usage]:
+        return with_more(minute, leaked * minute / 30 + oddity * (minute == odd_minute))
+
+    assert len(Run(hour(resting=resting)).failures()) == (leaked > 1)
+
+
+def test_the_lowest_reading_of_a_rest_counts() -> None:
+    def resting(minute: float) -> list[Usage]:
+        return [*with_more(minute, minute), *with_more(minute, 0), *with_more(minute, minute)]
+
+    assert Run(hour(resting=resting)).failures() == []
+
+
+def test_the_planted_leak_fails_half_an_hour() -> None:
+    def resting(minute: float) -> list[Usage]:
+        return with_more(minute, probe.LEAK_RATE * 60 * minute / MIB)
+
+    failures = Run(hour(resting=resting, minutes=30)).failures()
+
+    assert failures == ["Live memory in MiB, steady worker 2: grew by 2.64"]
+
+
+def test_a_missing_rest_cannot_hide_a_leak() -> None:
+    records = [each for each in hour() if not (isinstance(each, Rest) and each.time == 3600)]
+
+    failures = Run(records).failures()
+
+    assert failures and all(each.endswith("measurements are missing") for each in failures)
+
+
+@pytest.mark.parametrize(
+    ("setup", "minutes"),
+    [
+        (Setup(60, 10, "", []), [25, 30, 35, 40, 45, 50, 55, 60]),
+        (Setup(30, 10, "", []), [10, 15, 20, 25, 30]),
+        (Setup(20, 10, "", [], cores=1), []),
+    ],
+)
+def test_the_rests_span_the_judged_period(setup: Setup, minutes: list[int]) -> None:
+    assert rest_times(setup) == [60 * minute for minute in minutes]
+
+
+def test_a_rest_takes_no_time_from_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 1000.0
+    monkeypatch.setattr(records, "time", SimpleNamespace(monotonic=lambda: now))
+    journal = records.Journal(tmp_path / "samples.jsonl")
+    journal.start_clock()
+
+    now += 300
+    with journal.clock_stopped():
+        now += 120
+        assert journal.now() == 300
+    now += 5
+
+    assert journal.now() == 305
 
 
 def test_a_restart_cannot_hide_a_leak() -> None:

@@ -1,9 +1,11 @@
 """Decides whether a soak test has passed.
 
-Memory is judged by its trend over the last half hour, or the last half of a shorter run, in each
-process that lives through that period. A process that has just started always grows, so the
-restarted ones can't be judged. They run the same code as the lasting ones, which must therefore
-include every role.
+Memory is judged by its trend over the rests of the last half hour, or the last half of a shorter
+run, in each process that lives through that period. Under load, the bounded buffers of a process
+vary by more than the limit, so those samples are only plotted.
+
+A process that has just started always grows, so the restarted ones can't be judged. They run the
+same code as the lasting ones, which must therefore include every role.
 
 The other measures compare two windows: the five minutes before that period, and its last five.
 Each sees every fault once. `docs/internals/soak-test.md` gives the reasons for the limits.
@@ -28,6 +30,7 @@ from tests.system.soak.records import (
     Problem,
     Record,
     Recovery,
+    Rest,
     Role,
     Sample,
     Setup,
@@ -80,10 +83,12 @@ class Measure(NamedTuple):
 
 
 class Trend(NamedTuple):
-    """A process's live memory in MiB, and the ends of a line through the judged period."""
+    """A process's live memory in MiB, and the ends of a line through the judged rests."""
 
     name: str
     of: Callable[[Sample], float]
+    at_rests: list[tuple[float, float]]
+    """The time of each judged rest, and the memory then."""
     first: float
     last: float
 
@@ -96,20 +101,35 @@ def lower_quartile(values: list[float]) -> float:
     return sorted(values)[len(values) // 4]
 
 
-def _live_memory(process: Usage) -> Callable[[Sample], float]:
-    """Return a function that reads a process's live memory in MiB, or NaN if that is unknown."""
+def _warm_up(setup: Setup) -> float:
+    seconds = 60 * setup.minutes
+    return max(seconds / 2, seconds - TREND_PERIOD)
 
-    def read(sample: Sample) -> float:
-        usage = next((each for each in sample.processes if each.pid == process.pid), None)
-        if usage is None:
-            return nan
-        if process.role not in PROBED_ROLES:
-            return usage.memory / MIB  # These hardly allocate, so all their memory can count.
-        if usage.heap is None:
-            return nan
-        return (usage.heap.blocks * BLOCK_SIZE + usage.heap.malloc) / MIB
 
-    return read
+def rest_times(setup: Setup) -> list[float]:
+    """Return the seconds of load after which the shop rests, always between the same two faults.
+
+    The first rest isn't judged. It makes both of the compared windows begin after a rest.
+    """
+    if setup.cores == 1:
+        return []  # Memory isn't judged there, and a rest would relieve the overload.
+    seconds = 60 * setup.minutes
+    cycles = int((seconds - _warm_up(setup)) // CYCLE) + 1
+    return [time for n in range(cycles, -1, -1) if (time := seconds - n * CYCLE) > 0]
+
+
+def _live_memory(process: Usage, readings: Sequence[Usage]) -> float:
+    """Return a process's live memory in MiB, or NaN if that is unknown.
+
+    The lowest reading counts. Even a resting node has a message in flight now and then, whereas a
+    leak is in every reading.
+    """
+    own = [each for each in readings if each.pid == process.pid]
+    if process.role in PROBED_ROLES:
+        sizes = [each.heap.blocks * BLOCK_SIZE + each.heap.malloc for each in own if each.heap]
+    else:
+        sizes = [each.memory for each in own]  # These hardly allocate, so all of it can count.
+    return min(sizes, default=nan) / MIB
 
 
 def p99(latencies: Sequence[float]) -> float:
@@ -160,13 +180,14 @@ class Run:
     def __init__(self, records: Sequence[Record]) -> None:
         (self.setup,) = (each for each in records if isinstance(each, Setup))
         self.samples = [each for each in records if isinstance(each, Sample)]
+        self.rests = [each for each in records if isinstance(each, Rest)]
         self.faults = [each for each in records if isinstance(each, Fault)]
         self.problems = [each for each in records if isinstance(each, Problem)]
         self.books = next((each for each in records if isinstance(each, Books)), None)
         self.seconds = 60 * self.setup.minutes
         self.recoveries = [each.time for each in records if isinstance(each, Recovery)]
         self.leaks = [each for each in records if isinstance(each, Leak)]
-        self.warm_up = max(self.seconds / 2, self.seconds - TREND_PERIOD)
+        self.warm_up = _warm_up(self.setup)
         length = min(CYCLE, self.warm_up)
         self.windows = [(end - length, end) for end in (self.warm_up, self.seconds)]
         """The start and end of the two periods that are compared, in seconds."""
@@ -192,14 +213,19 @@ class Run:
     def _trend(self, process: Usage) -> Trend:
         """Fit a Theil-Sen line, whose slope is the median over all pairs, and so ignores peaks."""
         name = f"Live memory in MiB, {_name(process)}"
-        of = _live_memory(process)
-        samples = self._between(self.warm_up, self.seconds)
-        points = [(each.time, of(each)) for each in samples if not isnan(of(each))]
-        if len(points) < max(2, COVERAGE_MIN * len(samples)):
-            return Trend(name, of, nan, nan)
+
+        def under_load(sample: Sample) -> float:
+            return _live_memory(process, sample.processes)
+
+        rests = [rest for rest in self.rests if rest.time >= self.warm_up]
+        levels = {rest.time: _live_memory(process, rest.readings) for rest in rests}
+        points = [(time, level) for time, level in levels.items() if not isnan(level)]
+        if len(points) < max(2, sum(time >= self.warm_up for time in rest_times(self.setup))):
+            return Trend(name, under_load, points, nan, nan)
         slope = median((y2 - y1) / (x2 - x1) for (x1, y1), (x2, y2) in combinations(points, 2))
         offset = median(y - slope * x for x, y in points)
-        return Trend(name, of, offset + slope * self.warm_up, offset + slope * self.seconds)
+        first, last = (offset + slope * time for time in (self.warm_up, self.seconds))
+        return Trend(name, under_load, points, first, last)
 
     def levels(
         self, of: Callable[[Sample], float], summary: Callable[[list[float]], float] = median
@@ -343,14 +369,22 @@ class Run:
             first = requests[0].end
             yield f"{len(requests):6}  {cause}: {kind} ({actions}; first at {first:.0f} s)"
 
+    def _memory_table(self) -> Iterator[str]:
+        minutes = [self.warm_up / 60, self.setup.minutes]
+        yield _row("Trend of the rests between the minutes", minutes) + COLUMNS + "  at each rest"
+        for trend in self.trends:
+            growth = f"{trend.growth:+8.2f}{GROWTH_MAX:7.1f} "
+            levels = "".join(f" {level:.2f}" for _, level in trend.at_rests)
+            yield _row(trend.name, [trend.first, trend.last]) + growth + levels
+        durations = ", ".join(f"{rest.duration:.0f}" for rest in self.rests)
+        yield f"Seconds of each rest, which don't count as minutes of the run: {durations}"
+
     def _table(self) -> Iterator[str]:
         if self.is_on_one_core:
-            yield "On one core, growth is shown but not judged."
-        yield _row("Trend between the minutes", [self.warm_up / 60, self.setup.minutes]) + COLUMNS
-        for trend in self.trends:
-            growth = f"{trend.growth:+8.2f}{GROWTH_MAX:7.1f}"
-            yield _row(trend.name, [trend.first, trend.last]) + growth
-        yield ""
+            yield "On one core, the shop never rests, and growth is shown but not judged."
+        else:
+            yield from self._memory_table()
+            yield ""
         minutes = [f"{start / 60:g}-{end / 60:g}" for start, end in self.windows]
         yield f"{'Level during the minutes':<48}{minutes[0]:>8}{minutes[1]:>8}{COLUMNS}"
         for measure in MEASURES:
