@@ -3,6 +3,7 @@
 The exception classes themselves are defined in `microos.errors`.
 """
 
+import gc
 import sys
 from copy import copy
 from pathlib import PurePath
@@ -40,6 +41,9 @@ RESULT_MISMATCH = "result_mismatch"
 
 TIMED_OUT_IN_QUEUE = "timed_out_in_queue"
 """The fact that a call has missed its deadline because its instance is overloaded."""
+
+RELEASED_MAX = 1000
+"""The number of linked errors after which `release_frames` leaves the rest to the collector."""
 
 _BY_NAME = {
     name: kind
@@ -210,3 +214,35 @@ def unwrap_group(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
+
+
+def release_frames(error: BaseException | None) -> None:
+    """Free the local variables of the functions that an error, its causes and its parts have ended.
+
+    Call this once the application's failure has been reported, and no caller is going to get it. An
+    error often leads back to itself, as when a retry loop keeps it in a variable, or when it comes
+    out of `asyncio.TaskGroup`. Its frames would then wait for a full garbage collection, which a
+    large application rarely runs. The traceback stays, for the log handlers that format it later.
+    """
+    errors = [error]
+    seen: list[BaseException] = []  # A chain may be circular, and an error may be unhashable.
+    while errors and len(seen) < RELEASED_MAX:
+        error = errors.pop()
+        if error is None or any(each is error for each in seen):
+            continue
+        seen.append(error)
+        errors += (error.__cause__, error.__context__)
+        if isinstance(error, BaseExceptionGroup):
+            errors += error.exceptions
+
+        traceback = error.__traceback__
+        while traceback is not None:
+            frame = traceback.tb_frame
+            traceback = traceback.tb_next
+            # A coroutine that has caught the error and passed it on may be waiting for more work,
+            # and `clear` would close it. Python only tracks a frame once its function has ended.
+            if gc.is_tracked(frame):
+                frame.clear()
+                # Before Python 3.13, a frame keeps a copy of its variables if a tool such as Sentry
+                # has read them. Reading them again brings that copy up to date.
+                frame.f_locals  # noqa: B018

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from inspect import isasyncgen
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 from microos._base import forks
 from microos._kernel.calls.outgoing import CallerStreams
@@ -202,32 +202,36 @@ async def call_with_upload(
 
     # Both keep their errors for later, because the iterator's failure usually makes the call fail
     # too, and it is the cause that the caller needs to see.
-    await scheduler.run_alongside(make_call, upload.run)
+    try:
+        await scheduler.run_alongside(make_call, upload.run)
+        if upload.failure is not None:
+            raise _upload_error(name, upload, call_error)
+        if call_error is not None:
+            raise call_error
+        return result
+    finally:
+        upload.failure = call_error = None  # Their tracebacks lead back to these variables.
 
-    if upload.failure is not None:
-        _raise_upload_failure(name, upload, call_error)
-    if call_error is not None:
-        raise call_error
-    return result
 
-
-def _raise_upload_failure(name: str, upload: _Upload, call_error: Exception | None) -> NoReturn:
-    """Raise the upload's error, in a form that doesn't misstate whether the handler has run."""
+def _upload_error(name: str, upload: _Upload, call_error: Exception | None) -> Exception:
+    """Return the upload's error, in a form that doesn't misstate whether the handler has run."""
     error = upload.failure
     assert error is not None
     if upload.has_invalid_item:
-        raise error  # This rejection is our own, so it does describe our call.
+        return error  # This rejection is our own, so it does describe our call.
 
     # The iterator may have made a call of its own. If we passed on its `UnavailableError` or
     # `RejectedError`, the caller would conclude that our call had no effect.
     denies_effect = isinstance(error, UnavailableError | RejectedError)
     may_have_run = not isinstance(call_error, UnavailableError)
     if denies_effect and may_have_run:
-        raise UncertainError(
+        uncertain = UncertainError(
             f"{name}: the handler may have run, but the input stream failed: {error}",
             reason="interrupted",
-        ) from error
-    raise error
+        )
+        uncertain.__cause__ = error
+        return uncertain
+    return error
 
 
 class _Upload:

@@ -166,10 +166,13 @@ class UpdateCombiner(Generic[S]):
             await self._wait_in_queue(cast(TaskScheduler, scheduler), key, target, update)
 
         # The outcome is left in `update`. If there is none yet, the deadline has ended the wait.
-        if not update.done.is_settled:
-            raise _deadline_error(update)
-        if update.error is not None:
-            raise update.error
+        try:
+            if not update.done.is_settled:
+                raise _deadline_error(update)
+            if update.error is not None:
+                raise update.error
+        finally:
+            update.error = None  # Its traceback leads back to the update.
 
     async def _wait_in_queue(
         self,
@@ -455,7 +458,10 @@ class _UpdateQueue(_Batcher[S]):
 
 def _reraise(error: BaseException) -> NoReturn:
     """Let Ctrl-C and the like propagate in a thread, where no other update is at stake."""
-    raise error
+    try:
+        raise error
+    finally:
+        del error  # Its traceback leads back to this frame.
 
 
 @contextmanager

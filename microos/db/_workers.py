@@ -126,7 +126,10 @@ class DatabaseThreadPool:
                 self._withdraw(job)
 
         if isinstance(job.result, Exception):
-            raise job.result
+            try:
+                raise job.result
+            finally:
+                job.result = None  # Its traceback leads back to the job.
         result: R = job.result
         return result
 

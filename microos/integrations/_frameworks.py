@@ -15,7 +15,7 @@ from http import HTTPStatus
 from typing import Any
 
 from microos import blocking
-from microos._base.exceptions import is_overload, origin_of
+from microos._base.exceptions import is_overload, origin_of, release_frames
 from microos._base.telemetry.durations import (
     FAILED,
     MISMATCH_STATUSES,
@@ -66,6 +66,7 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
         failure.update(type=error.error_name, reason=_public_reason(error))
         if has_explicit_message(error):
             failure["message"] = str(error)
+    release_frames(error)
     headers = {"Content-Type": "application/json", "Cache-Control": "no-store"}
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"

@@ -24,6 +24,7 @@ import trio
 
 from microos._base.backoff import jittered
 from microos._base.clock import Clock
+from microos._base.exceptions import release_frames
 from microos._base.telemetry.log_record import log_event, safe_str
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
@@ -231,6 +232,7 @@ class _TimedRun:
                 self._record_if_first(await function())
         except Exception as error:
             self._record_if_first(error)
+            release_frames(error)
         finally:
             stop_timer()
 

@@ -49,6 +49,7 @@ from microos._base.exceptions import (
     leaves_of,
     mark_as_request_error,
     origin_of,
+    release_frames,
     unwrap_group,
 )
 from microos._base.security.access import (
@@ -436,10 +437,18 @@ class _EndpointServer:
             except Exception as error:
                 raise await self._report(error, incoming)  # noqa: B904 - it has its cause
             except BaseException as error:
-                # `to_failure` re-raises the call's cancellation, which is no failure to report.
-                failure = self._runner.to_failure(error)
-                raise await self._report(failure, incoming)  # noqa: B904 - it has its cause
+                raise await self._report(self._to_failure(error), incoming)  # noqa: B904
         return HandlerResponse(body, reply_metadata) if reply_metadata else body
+
+    def _to_failure(self, error: BaseException) -> Exception | SystemExit:
+        """Return what to report for an error, or re-raise it if it is the call's cancellation."""
+        try:
+            return self._runner.to_failure(error)
+        except BaseException:
+            release_frames(error)
+            raise
+        finally:
+            del error  # Its traceback leads back to this frame.
 
     async def _report(self, cause: Exception | SystemExit, incoming: IncomingCall) -> MicroosError:
         """Report a handler's exception, and return the error for the caller."""
@@ -455,6 +464,8 @@ class _EndpointServer:
         if failure.reason == "handler":
             # The node's thread logs the failure. Do that before the caller sees its ID.
             await self._scheduler.in_node(run_inline(do_nothing))
+        if not self._endpoint.is_task:
+            release_frames(cause)
         return failure
 
     # Authorization.

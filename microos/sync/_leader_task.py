@@ -29,7 +29,7 @@ import trio
 
 from microos._base import limits
 from microos._base.backoff import Backoff
-from microos._base.exceptions import unwrap_group
+from microos._base.exceptions import release_frames, unwrap_group
 from microos._base.telemetry.log_record import log_event, safe_str
 from microos._kernel.execution.portal.activity import Activity
 from microos._kernel.kernel import Kernel
@@ -200,6 +200,7 @@ class LeaderTasks:
                         await self._lead(task, run, lease, activity, running)
         except Exception as error:
             self._record_failure(task, term, error)
+            release_frames(error)
         return term
 
     def _record_failure(self, task: LeaderTask, term: _Term, error: Exception) -> None:

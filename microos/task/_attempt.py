@@ -15,7 +15,7 @@ import trio
 from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.codec import encode
-from microos._base.exceptions import leaves_of, origin_of, unwrap_group
+from microos._base.exceptions import leaves_of, origin_of, release_frames, unwrap_group
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event, safe_excerpt
 from microos._base.telemetry.span import TASK_ID
@@ -144,7 +144,6 @@ class LocalAttempt:
         *,
         is_in_child: bool = False,
     ) -> None:
-        self.task = CurrentTask(assignment.id, assignment.name, assignment.attempt, self)
         self.is_blocking = not function.endpoint.is_async
         """Whether the function is a `def` function, and so runs in a thread."""
         self.is_strict = assignment.is_strict
@@ -153,6 +152,7 @@ class LocalAttempt:
         self._steps: AttemptSteps | None = None
         """Created on demand, so that a task without steps doesn't pay for it."""
         self._creating_steps = threading.Lock()
+        self._has_used_steps = False
         self._host = host
         self._clock = host.clock
         self._function = function
@@ -209,7 +209,16 @@ class LocalAttempt:
                 id=self._assignment.id,
                 reason=self._ignored_field,
             )
-        return self._conclude(error)
+        end = self._conclude(error)
+        if self._steps is not None:
+            self._steps.close()
+            self._steps = None  # It refers to us, and we hold the task's arguments.
+        if end.exception is None:
+            release_frames(error)  # Otherwise the worker does this, once it has logged the failure.
+        try:
+            return end
+        finally:
+            del error, end  # In Python 3.12, a traceback even leads to the frames above its own.
 
     async def _call_handler(self, deadline: float) -> MicroosError | None:
         """Run the function and wait for it to exit. Return its handler's error, if there is one."""
@@ -233,7 +242,10 @@ class LocalAttempt:
             await self._wait_exited(self._steps.wait_for_stragglers)
         if activity.was_interrupted:
             self._stop_reason = "the application's event loop has stopped"
-        return error
+        try:
+            return error
+        finally:
+            del error  # Its traceback leads back to this frame.
 
     async def _wait_exited(self, wait: Callable[[], Awaitable[None]]) -> None:
         """Wait for cancelled code to exit, so that its capacity isn't given away too early."""
@@ -329,16 +341,23 @@ class LocalAttempt:
     # Called in the function's thread.
 
     @property
+    def task(self) -> CurrentTask:
+        # If we kept this, the cycle would hold the task's arguments until a full collection.
+        assignment = self._assignment
+        return CurrentTask(assignment.id, assignment.name, assignment.attempt, self)
+
+    @property
     def is_saga(self) -> bool:
         """Whether the task is a compensation, or has begun a step or registered a compensation."""
         task = self._assignment
         has_stored = bool(task.steps or task.compensations)
-        return self._steps is not None or has_stored or task.is_compensation
+        return self._has_used_steps or has_stored or task.is_compensation
 
     def steps(self) -> AttemptSteps:
         with self._creating_steps:
             if self._steps is None:
                 self._steps = AttemptSteps(self._host.store(), self._assignment, self)
+                self._has_used_steps = True
             return self._steps
 
     def _note_start(self) -> None:

@@ -72,7 +72,6 @@ class Steps(Protocol):
 class RunningAttempt(Protocol):
     """The attempt that the running code belongs to. Its methods are thread-safe."""
 
-    task: CurrentTask
     is_blocking: bool
     """Whether the function is a `def` function, which holds a thread or a process."""
     is_strict: bool
@@ -81,6 +80,8 @@ class RunningAttempt(Protocol):
     has_ended: bool
     """Whether the function has exited or been told to stop, so that no step may start."""
 
+    @property
+    def task(self) -> CurrentTask: ...
     @property
     def is_saga(self) -> bool: ...
     def steps(self) -> Steps: ...

@@ -411,7 +411,10 @@ def _raise_stored_error(id: str, outcome: TaskOutcome, contract: TypedContract |
     if promises_no_effect and not had_no_effect:
         message = f"task {id!r} failed after {outcome.attempts} attempts: {failure}"
         raise RemoteError(message) from failure
-    raise failure from failure.__cause__
+    try:
+        raise failure from failure.__cause__
+    finally:
+        del stored, failure  # The traceback leads back to this frame, and to the caller's.
 
 
 def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:

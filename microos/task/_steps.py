@@ -147,6 +147,17 @@ class AttemptSteps:
         """Return the part of an error or a group that rules out another attempt, if any does."""
         return next((each for each in leaves_of(error) if each in self._final_errors), None)
 
+    def close(self) -> None:
+        """Drop the steps' errors and results, now that the attempt has ended.
+
+        Their tracebacks lead back to us, so the variables of the task and its steps would otherwise
+        stay until a full garbage collection.
+        """
+        self._final_errors.clear()
+        self._uncommitted.clear()
+        self._coroutines.clear()
+        self.rejections = AttemptRejections(self._assignment.steps)
+
     # Steps.
 
     async def _run_step(self, name: str, call: FunctionCall) -> Any:
@@ -167,7 +178,11 @@ class AttemptSteps:
         # could decide differently than the later ones.
         rejection = self.rejections.decode(name, data)
         self._final_errors += leaves_of(rejection)
-        raise rejection from outcome  # If the step has just run, the original has the traceback.
+        try:
+            # If the step has just run, the original has the traceback.
+            raise rejection from outcome
+        finally:
+            del rejection, outcome  # Their tracebacks lead back to this frame.
 
     async def _run_and_store(
         self, name: str, call: FunctionCall, codec: Codec[Any], subject: str
@@ -178,15 +193,15 @@ class AttemptSteps:
                 # An interrupted commit may still arrive, so repeat it instead of the function.
                 if name not in self._uncommitted:
                     self._uncommitted[name] = await self._produce(name, call, codec, subject)
-                request, outcome = self._uncommitted[name]
+                # A rejection gets no variable here, because its traceback may lead to this frame.
+                request = self._uncommitted[name][0]
                 if holds_rejection(request.data):
-                    span.set_error(outcome)
+                    span.set_error(self._uncommitted[name][1])
                 await self._through_front_end(self._commit(request, subject))
         except BaseException:
             self._step_names.remove(name)  # The task may try again, as in a loop.
             raise
-        del self._uncommitted[name]
-        return request.data, outcome
+        return request.data, self._uncommitted.pop(name)[1]
 
     async def _produce(
         self, name: str, call: FunctionCall, codec: Codec[Any], subject: str

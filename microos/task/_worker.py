@@ -23,6 +23,7 @@ from typing import NoReturn, Protocol
 import msgspec
 import trio
 
+from microos._base.exceptions import release_frames
 from microos._base.task_pool import TaskPool
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
@@ -395,6 +396,8 @@ class TaskWorker:
                 id=assignment.id,
                 reason=end.outcome.error,
             )
+        release_frames(end.exception)
+        end = end._replace(exception=None)  # Its traceback may lead back to this frame.
 
         # The attempt stays in the registration until its outcome has been committed.
         outcome = self._outcome_of(assignment, end)

@@ -93,9 +93,9 @@ class PydanticValidator:
             errors = [self._redact(each, plain) for each in error.errors()[:ERRORS_SHOWN]]
         # Raise outside of the `except` block, so that pydantic's error, which quotes the input,
         # doesn't become the context of ours.
+        if len(errors) == 1:
+            raise errors.pop()  # Its traceback leads back to this frame, which mustn't keep it.
         first, *others = errors
-        if not others:
-            raise first
         distinct_others = "; ".join(dict.fromkeys(map(str, others)))
         raise InvalidValueError(f"{first.problem} (also: {distinct_others})", first.path)
 

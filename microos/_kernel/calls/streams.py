@@ -36,7 +36,7 @@ from microos._base import limits
 from microos._base.backoff import Backoff
 from microos._base.callbacks import do_nothing
 from microos._base.codec import Decoder, encode, type_name
-from microos._base.exceptions import mark_as_request_error
+from microos._base.exceptions import copy_error, mark_as_request_error
 from microos._base.values import InvalidValueError
 from microos._kernel.execution.handle import Handle, in_caller
 from microos._kernel.execution.scheduler import Scheduler, TaskScheduler, WaitQueue
@@ -436,9 +436,19 @@ class ItemReceiver(Handle, Generic[T]):
                 self._batch = None
                 self._open_batch(batch)
             elif self._is_over:
-                raise self._error or StopAsyncIteration
+                raise self._take_error() if self._error else StopAsyncIteration
             else:
                 await self._changed.park()
+
+    def _take_error(self) -> Exception:
+        """Return the stream's error, and keep a copy for later reads.
+
+        Once raised, the error leads to the reader's variables, and those lead back to the stream.
+        """
+        error = self._error
+        assert error is not None
+        self._error = copy_error(error)
+        return error
 
     def close(self) -> None:
         """End the stream, and discard the unread items and any error."""

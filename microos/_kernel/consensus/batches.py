@@ -158,7 +158,10 @@ class BatchWriter(Generic[T, R]):
 
         # Both branches leave their result or error in the request, instead of returning it.
         if isinstance(request.outcome, Exception):
-            raise request.outcome
+            try:
+                raise request.outcome
+            finally:
+                request.outcome = copy_error(request.outcome)  # Its traceback leads to the request.
         assert request.outcome is not None
         return request.outcome
 

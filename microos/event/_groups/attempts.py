@@ -355,6 +355,7 @@ class AttemptRunner:
         # that it never started.
         if attempt.error is not None and not attempt.has_timed_out and not attempt.is_withdrawn:
             self._log(attempt, error)
+        attempt.error = None  # Its traceback leads back to the attempt.
 
         # A cancelled handler's thread may still be running, and the retry must not overlap with it.
         await attempt.wait_ended()

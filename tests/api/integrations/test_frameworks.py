@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager
@@ -183,6 +185,31 @@ def test_errors_become_responses_and_are_traced(
     spans = [each for each in recorder.read(recorder.trace_ids()) if each.name.startswith("GET /")]
     assert sum("CircuitOpenError" in each.error for each in spans) == 1
     assert sum(each.fields["path"] == "/open" for each in spans) == 1
+
+
+@pytest.mark.parametrize(
+    "serve", [serve_fastapi, serve_starlette, serve_starlette_under_trio, serve_flask]
+)
+def test_a_view_whose_error_becomes_a_response_frees_its_variables(
+    serve: Callable[[ExitStack], Served], stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    documents: list[weakref.ref[Any]] = []
+
+    def render(node: blocking.Node) -> None:
+        document = {"a row"}
+        documents.append(weakref.ref(document))
+        error = microos.RejectedError("sold out")  # It leads back to this variable.
+        raise error
+
+    monkeypatch.setitem(CASES, "render", (render, 422))
+    get, node = serve(stack)
+    node.wait_ready(TIMEOUT)
+    gc.disable()
+    stack.callback(gc.enable)
+
+    assert get("/render").status_code == 422
+
+    assert [each() for each in documents] == [None]
 
 
 def test_health_endpoints_are_neither_counted_nor_listed_as_requests() -> None:

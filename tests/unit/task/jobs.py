@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import logging
 import os
 import signal
 import subprocess
 import time
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -191,3 +193,20 @@ def fail_differently(hangs: bool) -> None:
 @service.task(retry_on=TimeoutError, attempts=2, backoff=0, timeout=0.5)
 def always_time_out() -> None:
     time.sleep(600)
+
+
+documents: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+@service.task(attempts=1)
+def fail_with_a_document() -> None:
+    gc.disable()
+    document = OddError(code=0)  # Any object will do that can have a weak reference.
+    documents.add(document)
+    error = ValueError("a bad row")  # Its traceback leads back to this variable.
+    raise error
+
+
+@service.task
+def count_documents() -> tuple[int, bool]:
+    return len(documents), gc.isenabled()

@@ -83,6 +83,14 @@ def test_a_child_has_the_node_resources_middleware_and_telemetry_of_its_parent(
     assert traceback.extract_tb(frames)[-1].name == "raise_error"
 
 
+def test_a_child_frees_the_variables_of_a_failed_task_without_the_collector() -> None:
+    with worker() as node:
+        with pytest.raises(RemoteError, match="a bad row"):
+            node.tasks.enqueue(jobs.fail_with_a_document).result(timeout=PATIENCE)
+
+        assert node.tasks.enqueue(jobs.count_documents).result(timeout=PATIENCE) == (0, False)
+
+
 def test_a_child_keeps_the_registration_of_its_parent_locked(tmp_path: Path) -> None:
     settings = Settings.local(data_dir=tmp_path, task={"processes": 1})
     with blocking.open(jobs.service, settings=settings) as node:

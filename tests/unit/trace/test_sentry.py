@@ -75,6 +75,9 @@ def test_each_failure_is_reported_once(
         assert (exception["type"], exception["value"]) == ("LookupError", where)
         functions = [frame["function"] for frame in exception["stacktrace"]["frames"]]
         assert functions[-2:] == [name, "fail"]
+        variables = exception["stacktrace"]["frames"][-1].get("vars")
+        if where != "child" or "ON_IMPORT" in options:  # Frames can't leave their process.
+            assert variables == {"where": repr(where)}
         assert len(event["tags"]["microos.trace"]) == 32
         has_own_scope = where != "child" or "ON_IMPORT" in options
         tags = [tag for tag, value in event["tags"].items() if value == "yes"]

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 import trio
 
 from microos._base import forks
+from microos._base.exceptions import release_frames
 from microos._kernel.execution.handle import Handle, current_front_end, runs_in_caller
 from microos._kernel.execution.portal.activity import current_activity
 from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
@@ -361,6 +362,8 @@ class _AsyncioCall:
             task.exception()  # Avoid asyncio's "exception was never retrieved" warning.
         elif task.cancelling() and not self._is_cancelled_by_node:
             self._is_cancelled_by_application = True
+        if self._is_cancelled_by_node:
+            self._discard_task()
         if self._jobs is not None and (task.cancelled() or self._is_cancelled_by_node):
             self._jobs.after_abandoned(partial(self._portal.post, self._finish))
         else:
@@ -373,7 +376,17 @@ class _AsyncioCall:
             self._is_cancelled_by_node = True
             if self._jobs is not None:
                 self._jobs.add_child_task_jobs(self.loop)
-            self._task.cancel()
+            if not self._task.cancel():
+                self._discard_task()
+
+    def _discard_task(self) -> None:
+        """Let go of a task that has ended, but whose outcome the node no longer wants."""
+        task, self._task = self._task, None
+        try:
+            if task is not None:
+                release_frames(task.exception())
+        except asyncio.CancelledError as cancellation:
+            release_frames(cancellation)
 
     # Called in the node's thread.
 
@@ -385,13 +398,16 @@ class _AsyncioCall:
 
     def result(self) -> Any:
         """Return the function's result, or raise its exception."""
-        if self._task is None or self._task.cancelled():
-            raise callback_failure(self.loop, asyncio.CancelledError())
-        error = self._task.exception()
-        # Wrap any other `BaseException`, which would crash the node if it propagated.
-        if error is not None and not isinstance(error, Exception):
+        try:
+            if self._task is None or self._task.cancelled():
+                raise callback_failure(self.loop, asyncio.CancelledError())
+            return self._task.result()
+        except Exception:
+            raise
+        except BaseException as error:  # It would crash the node if it propagated.
             raise RuntimeError(f"an application callback raised {error!r}") from error
-        return self._task.result()
+        finally:
+            self._task = None  # It keeps its exception, whose traceback leads back to us.
 
 
 def callback_failure(loop: asyncio.AbstractEventLoop, error: BaseException) -> RuntimeError:
@@ -459,6 +475,9 @@ class AsyncioBlock(HeldBlock):
             # we wait here until whatever it has acquired is released.
             self._held.cancel()
             await _wait_shielded(self._ended)
+            raise
+        except Exception:
+            del self._entered  # It keeps the error, whose traceback leads back to us.
             raise
 
         # From now on, `_on_ended` interrupts the block. If the context manager has exited before

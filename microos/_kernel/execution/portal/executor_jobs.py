@@ -38,10 +38,10 @@ class ExecutorJobs:
         the application cancels the task, as `asyncio.run` does on exit.
         """
         try:
-            waiter = running.send(None)
+            rest = self.watch_rest(running, running.send(None))
         except StopIteration as ended:
             return ended.value  # type: ignore[no-any-return]
-        return await self.watch_rest(running, waiter)
+        return await rest
 
     @coroutine
     def watch_rest(self, running: Coroutine[Any, Any, T], waiter: Any) -> Generator[Any, Any, T]:
@@ -63,6 +63,9 @@ class ExecutorJobs:
                 waiter = step(value)
             except StopIteration as ended:
                 return ended.value  # type: ignore[no-any-return]
+            except BaseException:
+                del waiter, value  # Either may hold the exception, which leads back to this frame.
+                raise
 
     def add_child_task_jobs(self, loop: asyncio.AbstractEventLoop) -> None:
         """Record executor jobs awaited via `gather`, `wait_for` or task groups. Cost: O(tasks)."""

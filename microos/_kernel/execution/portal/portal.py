@@ -126,7 +126,7 @@ class PortalRequest:
         return self._state is CANCELLED
 
     def result(self) -> Any:
-        """Return the coroutine's result, or raise its exception.
+        """Return the coroutine's result, or raise its exception. Call this only once.
 
         Raises:
             NoQuorumError: If the node had already stopped.
@@ -135,7 +135,10 @@ class PortalRequest:
         if self._state is not ENDED:
             raise interruption_error(self._state)
         if self._error is not None:
-            raise self._error
+            try:
+                raise self._error
+            finally:
+                self._error = None  # Its traceback leads back to us, and to the caller's variables.
         return self._value
 
 

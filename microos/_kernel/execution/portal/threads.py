@@ -24,7 +24,7 @@ import trio
 
 from microos._base import forks, limits, shared_state
 from microos._base.callbacks import do_nothing
-from microos._base.exceptions import mark_as_request_error
+from microos._base.exceptions import mark_as_request_error, release_frames
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.handle import (
     Handle,
@@ -425,23 +425,31 @@ async def run_in_thread(
         on_abandoned: Called with the job if the calling task is cancelled.
     """
     job = _ThreadJob()
+    # The function's error bypasses trio. If we raised it, trio would set its `__traceback__`, which
+    # fails for a frozen dataclass. If we returned it, the frames of trio's worker would keep it,
+    # and it leads back to them.
+    errors: list[Exception] = []
 
-    def run() -> tuple[Any, Exception | None]:
-        """Return the function's result and None, or None and its error. Runs in the thread."""
+    def run() -> Any:
         current_job.set(job)
         try:
-            return job.run(partial(_exit_if_forked, function)), None
+            return job.run(partial(_exit_if_forked, function))
         except Exception as error:
-            # Return the error instead of raising it, because trio would set its `__traceback__`,
-            # which fails if the exception is a frozen dataclass.
-            return None, error
+            errors.append(error)
         except BaseException as error:  # A `BaseException` would crash the node.
-            raise RuntimeError(f"the function raised {error!r}") from error
+            errors.append(_as_failure(error))
+        if job.is_abandoned:
+            discard_error()
+
+    def discard_error() -> None:
+        with suppress(IndexError):  # Both threads may get here.
+            release_frames(errors.pop())
 
     try:
-        value, error = await dispatch(run)
+        value = await dispatch(run)
     except trio.Cancelled:
         job.abandon()
+        discard_error()
         _last_abandoned_job.set(job)  # This lets `after_abandoned` defer this task's cleanup.
         on_abandoned(job)
         raise
@@ -450,12 +458,15 @@ async def run_in_thread(
         if not job.is_abandoned:
             job.end_activity()
 
-    if error is None:
-        return value
-    try:
-        raise error
-    finally:
-        del error  # Break the reference cycle through its traceback.
+    if errors:
+        raise errors.pop()
+    return value
+
+
+def _as_failure(error: BaseException) -> RuntimeError:
+    failure = RuntimeError(f"the function raised {error!r}")
+    failure.__cause__ = error
+    return failure
 
 
 class _BlockEntry(NamedTuple):
