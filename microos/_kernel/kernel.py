@@ -209,6 +209,7 @@ class Kernel:
             _, replayed = recovered
             if is_copy(replayed, self.node_id):
                 self.access.is_known = True
+                self.readiness.has_own_copy = True
         log_event(
             self.telemetry.emit,
             "info",

@@ -38,6 +38,9 @@ LOG_WAITING_AFTER = 10.0
 STATE_EXPECTED_WITHIN = 2.0
 """Seconds after a node's start during which requests wait for its state, instead of failing."""
 
+NETWORK_EXPECTED_WITHIN = 4.0
+"""Seconds that a restarted member allows for its network to come up, and for redialing others."""
+
 AWAITING_STATE = "waiting for the cluster's config, policy and registered instances"
 
 CUT_OFF_AFTER = 5.0
@@ -62,6 +65,13 @@ class NodeReadiness:
         """Set once this node has a copy of the replicated state, even a stale one."""
         self.state_due = trio.Event()
         """Set with `has_state`, or after `STATE_EXPECTED_WITHIN` if that comes first."""
+        self.has_own_copy = False
+        """Whether this node has found a last known copy on its disk."""
+        raft = self._local.settings.raft
+        self.quorum_patience = NETWORK_EXPECTED_WITHIN + raft.election_timeout_max
+        """Seconds for which a restarted member looks for a quorum, before it uses its own copy."""
+        self._stop_waiting_at = inf
+        """The deadline that all calls of `wait_for_available_state` share."""
         self.has_data = trio.Event()
         """Set once every readiness condition has been met."""
         self.failed = trio.Event()
@@ -98,6 +108,7 @@ class NodeReadiness:
         """Record that this node has caught up, or has settled for a last known copy."""
         if self.has_state.is_set():
             return
+        self._members.flush()  # The application's code starts now, and may call other services.
         self.has_state.set()
         self.state_due.set()
         for callback in self._state_callbacks:
@@ -112,6 +123,20 @@ class NodeReadiness:
             await self.has_state.wait()
         if not self.has_state.is_set():  # `log_waiting` gives the cause.
             log_event(self._telemetry.emit, "info", "node.awaiting_data", reason=AWAITING_STATE)
+
+    async def wait_for_available_state(self) -> None:
+        """Wait a bounded time for the state, provided that our disk or a known member has a copy.
+
+        Joining a large or distant cluster takes a while, and so does finding that there is no
+        quorum. If `open` returned meanwhile, the application's first call would fail.
+        """
+        if self.has_state.is_set() or not (self.has_own_copy or self._members.with_log()):
+            return
+        self._stop_waiting_at = min(
+            self._stop_waiting_at, self._clock.now() + 2 * self.quorum_patience
+        )
+        with self._clock.timeout_at(self._stop_waiting_at):
+            await self.has_state.wait()
 
     def missing_state(self) -> str:
         """Explain why `has_state` isn't set, or return an empty string if it is."""
@@ -168,7 +193,7 @@ class NodeReadiness:
         is_pending = any(each == NO_RESPONSE or each.outcome == "ok" for each in missing.values())
         if is_pending or self._finder.seeds.is_resolving:
             return False
-        return bool(missing) and len(self._members.all()) == 1
+        return bool(missing) and self._members.count_live() == 1
 
     async def wait_ready(self, timeout: float = inf) -> None:
         """Wait until this node has joined the Raft group and caught up.

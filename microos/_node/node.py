@@ -495,6 +495,7 @@ class Node(NodeHandle):
 
         # The deadline ends the block silently, so find out whether anything is still missing.
         self._require_essentials(worker, consumer_groups, timeout)
+        self._kernel.members.flush()
 
     def _require_essentials(
         self, worker: TaskWorker | None, consumer_groups: ConsumerGroups | None, timeout: float

@@ -54,7 +54,10 @@ class SelfPreservation:
         """Update `is_stale`, and return the dead members to retain, each with its expiry time."""
         known = [member for member in listed_members(members) if not member.is_client]
         # The longest that a suspicion can last. Deaths within it may have a common cause.
-        window = SUSPICION_CEILING_FACTOR * min_timeout(len(known), self._settings)
+        # It depends on the cluster's size just before those deaths, and not on older tombstones.
+        live_count = sum(member.state <= MemberState.SUSPECT for member in known)
+        recent_deaths = self._unproven_deaths(known, now, self._longest_suspicion(live_count))
+        window = self._longest_suspicion(live_count + len(recent_deaths))
         deaths = self._unproven_deaths(known, now, window)
         states = Counter(member.state for member in known)
         missing_count = len(deaths) + states[MemberState.SUSPECT]
@@ -79,6 +82,9 @@ class SelfPreservation:
         if self._is_partitioned or is_undecided:
             return _retained(deaths, now, until=inf)  # Only `RETENTION_MAX` limits this.
         return _retained(deaths, now, until=self._grace_ends_at)
+
+    def _longest_suspicion(self, member_count: int) -> float:
+        return SUSPICION_CEILING_FACTOR * min_timeout(member_count, self._settings)
 
     def _unproven_deaths(
         self, members: Sequence[GossipMember], now: float, window: float

@@ -280,9 +280,19 @@ class Gossip:
         return self._state.awareness.effective_score(self._state.now)
 
     @property
-    def is_fetching_records(self) -> bool:
-        """Whether any member's record is still being fetched."""
-        return self._pulls.is_busy
+    def live_count(self) -> int:
+        """The number of alive and suspect members, including this node."""
+        return self._state.table.size
+
+    @property
+    def has_received_table(self) -> bool:
+        """Whether a member has sent its whole table. Until then, `members` may be just a few."""
+        return self._exchange.has_received_table
+
+    @property
+    def missing_records(self) -> frozenset[NodeId]:
+        """The members whose record is still being fetched."""
+        return self._pulls.owners
 
     @property
     def queued(self) -> int:
@@ -363,6 +373,11 @@ class Gossip:
         # Don't modify the labels in place, because earlier snapshots of this member share them.
         me.labels = me.labels | {CLIENT: ""}
         self._state.table.changed(me)
+
+    def request_table(self, node_id: NodeId) -> None:
+        """Exchange member tables with a peer. Its response sets `has_received_table`."""
+        if not self._state.has_left:
+            self._exchange.push_pull(node_id, needs_reply=True)
 
     def supersede(self, incarnation: int, now: float) -> None:
         """Raise this node's incarnation above one that it used in a previous run."""

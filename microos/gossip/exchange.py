@@ -69,15 +69,19 @@ class StateExchange:
         self._updates = updates
         self._notified: dict[NodeId, _SentNotice] = {}
         """The last `DeadNotice` sent to each accused member."""
+        self.has_received_table = False
 
     def push_pull(self, node_id: NodeId, *, needs_reply: bool) -> None:
         """Send our whole member table to a peer."""
         state = self._state
         is_joining = state.table.size == 1
-        for number, page in enumerate(self._pages(state.other_entries(), own_first=True)):
+        pages = list(self._pages(state.other_entries(), own_first=True))
+        for number, page in enumerate(pages):
             # Only the first page asks for a reply, or the peer would send its table once per page.
             asks_for_reply = needs_reply and number == 0
-            state.out.stream(node_id, PushPull(state.cluster, is_joining, asks_for_reply, page))
+            is_last = number == len(pages) - 1
+            push = PushPull(state.cluster, is_joining, asks_for_reply, page, is_last)
+            state.out.stream(node_id, push)
 
     def on_push_pull(
         self, push: PushPull, sender: GossipSender, node_id: NodeId, now: float
@@ -97,6 +101,8 @@ class StateExchange:
             return
 
         self._merge(push.records, sender, node_id, now)
+        if push.is_last and not push.join:  # A node that asks to join knows nobody yet.
+            self.has_received_table = True
         if state.me.is_leaf:
             self._prober.open_monitor_links()  # The new members may include our uplinks.
         if push.needs_reply:

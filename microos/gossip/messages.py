@@ -221,6 +221,8 @@ class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=32):
     needs_reply: bool
     """Whether the receiver should respond with its own table."""
     records: Records
+    is_last: bool = True
+    """Whether this page completes the table."""
 
 
 class BucketDigests(msgspec.Struct, frozen=True, array_like=True, tag=33):

@@ -136,6 +136,17 @@ class ProbeSchedule:
         if position < self._position:
             self._position += 1
 
+    def removed(self, node_id: NodeId) -> None:
+        """Take a member that has died or left out of the rotation.
+
+        Waiting for the next round won't do, because a leaf never starts one.
+        """
+        if node_id in self._rotation:
+            position = self._rotation.index(node_id)
+            del self._rotation[position]
+            if position < self._position:
+                self._position -= 1
+
     def next(
         self, monitored: list[NodeId], size: int, usable: Callable[[NodeId], bool]
     ) -> NodeId | None:

@@ -87,9 +87,9 @@ class RecordFetcher:
         """The latest part that each source has delivered."""
 
     @property
-    def is_busy(self) -> bool:
-        """Whether a record is being transferred."""
-        return bool(self._pulls)
+    def owners(self) -> frozenset[NodeId]:
+        """The members whose record is being transferred."""
+        return frozenset(self._pulls)
 
     def start(self, entry: MemberEntry, sender: GossipSender | None, now: float) -> None:
         """Schedule a fetch of the member's announced record, preferably from `sender`."""

@@ -10,7 +10,7 @@ from math import ceil
 
 from microos._base.backoff import jittered
 from microos._base.types import Address
-from microos.gossip.members import MemberEntry, MemberState
+from microos.gossip.members import CLIENT, MemberEntry, MemberState
 from microos.gossip.prober import Prober
 from microos.gossip.reconnect import (
     EAGER_DELAY_MAX,
@@ -88,8 +88,12 @@ class Rejoiner:
         former_members = self._state.former_members
         if self._state.table.size > 1 or not former_members:
             return
-        for member in self._state.random.sample(former_members, min(3, len(former_members))):
-            self._state.dial_to_join(member.address, now)
+        # The file lists a day's dead too, which would crowd the others out of a single sample.
+        live = [each for each in former_members if each.state is not MemberState.DEAD]
+        dead = [each for each in former_members if each.state is MemberState.DEAD]
+        for members in (live, dead):
+            for member in self._state.random.sample(members, min(3, len(members))):
+                self._state.dial_to_join(member.address, now)
         interval = jittered(self._state.settings.reconnect_interval, JITTER, self._state.random)
         self._state.timers.set(("dial_former", ""), now + interval)
 
@@ -100,24 +104,34 @@ class Rejoiner:
         ping_at = now + jittered(interval, JITTER, state.random)
         state.timers.set(("ping_dead", ""), ping_at if state.table.dead else ceil(ping_at))
 
-        entry = self._choose_dead(now)
-        if entry is None or entry.address == state.me.address:
+        if not state.table.dead:
             return
-        if entry.is_leaf:
-            return  # A leaf reconnects by itself.
-        seq = state.next_seq()
-        put_bounded(self._prober.dead_pings, seq, entry.address)
-        self._prober.ping_member(seq, entry, now, over_link=bool(state.udp_blocked))
 
-    def _choose_dead(self, now: float) -> MemberEntry | None:
+        # Killed workers leave hundreds of tombstones in a day. In one draw with those, a member
+        # that is merely cut off would hardly ever be pinged, so it has a draw of its own.
+        maybe_cut_off: list[MemberEntry] = []
+        probably_gone: list[MemberEntry] = []
+        for entry in state.other_entries():
+            if entry.state is MemberState.DEAD and not entry.is_leaf:  # Leaves reconnect to us.
+                is_long_dead = now - entry.since > LONG_DEAD
+                is_gone = is_long_dead or entry.is_refused or CLIENT in entry.labels
+                (probably_gone if is_gone else maybe_cut_off).append(entry)
+
+        for dead in (maybe_cut_off, probably_gone):
+            chosen = self._choose_dead(dead, now)
+            if chosen is not None and chosen.address != state.me.address:
+                seq = state.next_seq()
+                put_bounded(self._prober.dead_pings, seq, chosen.address)
+                self._prober.ping_member(seq, chosen, now, over_link=bool(state.udp_blocked))
+
+    def _choose_dead(self, dead: Sequence[MemberEntry], now: float) -> MemberEntry | None:
         """Return the dead member to ping in this interval, or None to leave it to other nodes."""
         state = self._state
-        if not state.table.dead:
+        if not dead:
             return None
-        probability = reconnect_probability(state.table.dead, alive=state.table.size - 1)
+        probability = reconnect_probability(len(dead), alive=state.table.size - 1)
         if state.random.random() >= probability:
             return None
-        dead = [entry for entry in state.other_entries() if entry.state is MemberState.DEAD]
         entry = state.random.choice(dead)
         if now - entry.since > LONG_DEAD:
             long_dead_probability = state.settings.reconnect_interval / LONG_DEAD_INTERVAL

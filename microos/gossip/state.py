@@ -546,6 +546,7 @@ class GossipState:
                 members.append(
                     SavedMember(entry.node_id, entry.name, entry.address, entry.state, may_vote)
                 )
+        members.sort(key=lambda each: each.state is MemberState.DEAD)  # The limit drops these.
         # Keep the member list from the previous run until at least one peer has been discovered.
         saved = tuple(members[:SAVED_MAX]) or self.former_members
         self.has_saved_others = bool(saved)

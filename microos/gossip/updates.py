@@ -198,6 +198,8 @@ class UpdateHandler:
             state.out.emit(diagnostics.GossipDropped("size"))
             return None
         if entry is None:
+            if len(state.table.entries) >= MEMBERS_MAX > state.table.size:
+                self._evict_oldest_tombstone(now)  # Departed members must not keep a live one out.
             return self._add_unknown(update.node_id, now)
         return entry
 
@@ -579,6 +581,7 @@ class UpdateHandler:
         self._record_fetcher.stop(entry.node_id)
         self._store_tombstone(entry, update, new_state, now)
         if was_live:
+            self._prober.schedule.removed(entry.node_id)
             self._redial_if_seed(entry.address, now)
         self._report_tombstone(entry, old_state)
 
@@ -662,9 +665,14 @@ class UpdateHandler:
         """Evict the oldest tombstone if there are too many."""
         state = self._state
         tombstone_count = len(state.table.entries) - state.table.size
-        if tombstone_count <= max(TOMBSTONES_MIN, 4 * state.table.size):
-            return
+        if tombstone_count > max(TOMBSTONES_MIN, 4 * state.table.size):
+            self._evict_oldest_tombstone(now)
+
+    def _evict_oldest_tombstone(self, now: float) -> None:
+        state = self._state
         tombstones = [entry for entry in state.other_entries() if not entry.is_live]
+        if not tombstones:
+            return  # Only this node itself has left.
         # Recycled web workers must not displace a dead member, which we keep trying to reach.
         clients = [entry for entry in tombstones if CLIENT in entry.labels]
         if 2 * len(clients) > len(tombstones):

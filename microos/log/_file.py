@@ -2,7 +2,8 @@
 
 `logging.handlers` renames the backups, and reopens the file after logrotate has moved it. That
 module doesn't support multiple writers, so the first process locks the file, and every other
-process writes to a separate file whose name includes the process ID.
+process writes to a separate file whose name includes the process ID. Those are locked too, which
+tells them from the files of the processes that have exited.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import os
 import re
 import stat
 import time
+from collections import Counter
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -25,6 +27,9 @@ import msgspec
 from microos._base import limits
 
 BACKUP_COUNT = 7
+
+EXITED_MAX = 20
+"""The number of exited processes whose files are kept."""
 
 WATCH_INTERVAL = 1.0
 """Seconds between checks for whether another process has moved or deleted the file."""
@@ -58,16 +63,19 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
         """Open the configured file, or one for this process alone if another has locked it."""
         shared = _open_for_appending(self._path)
         self._is_regular = stat.S_ISREG(os.fstat(shared.fileno()).st_mode)
-        if not self._is_regular or _try_lock(shared):
-            self._track(shared)
-            return shared
-
-        shared.close()
-        own = _open_for_appending(self._path.with_stem(f"{self._path.stem}.pid{os.getpid()}"))
-        # Nobody rotates away the files of the processes that have exited, so clean them up here.
-        self._remove_stale_files()
-        self._track(own)
-        return own
+        stream = shared
+        if self._is_regular:
+            if not _try_lock(shared):
+                shared.close()
+                own_path = self._path.with_stem(f"{self._path.stem}.pid{os.getpid()}")
+                stream = _open_for_appending(own_path)
+                # Share the lock, because a process in another container may have the same ID.
+                # This only waits while `_is_in_use` looks at the file.
+                with suppress(OSError):
+                    fcntl.flock(stream, fcntl.LOCK_SH)
+            self._remove_stale_files()
+        self._track(stream)
+        return stream
 
     def _track(self, stream: BinaryIO) -> None:
         """Make a newly opened file the one that is watched and rotated."""
@@ -82,17 +90,36 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
             self._rotate_above = self.maxBytes
 
     def _remove_stale_files(self) -> None:
-        """Delete other processes' log files that are older than the backup retention period."""
-        cutoff = time.time() - BACKUP_COUNT * self._age_max
+        """Delete the files of exited processes, which nobody rotates, if too old or too many."""
         stem = self._path.stem
         # Match only the names that we give, because the folder may hold other files too. Without
         # the word "pid", a number could just as well be a date or a port.
         backup = rf"(\.[1-{BACKUP_COUNT}])?"
-        own_name = rf"{re.escape(stem)}\.pid\d+{re.escape(self._path.suffix)}{backup}"
-        for file in self._path.parent.glob(f"{glob.escape(stem)}.pid*"):
-            with suppress(OSError):
-                if re.fullmatch(own_name, file.name) and file.stat().st_mtime < cutoff:
-                    file.unlink()
+        own_name = rf"({re.escape(stem)}\.pid\d+{re.escape(self._path.suffix)}){backup}"
+        by_process: dict[str, dict[Path, os.stat_result]] = {}
+        with suppress(OSError):  # We may be allowed to write to the folder, but not to list it.
+            for file in self._path.parent.glob(f"{glob.escape(stem)}.pid*"):
+                if match := re.fullmatch(own_name, file.name):
+                    with suppress(OSError):
+                        status = file.stat()
+                        by_process.setdefault(match[1], {})[file] = status
+
+        def last_write(name: str) -> float:
+            return max(status.st_mtime for status in by_process[name].values())
+
+        cutoff = time.time() - BACKUP_COUNT * self._age_max
+        # Count empty files separately, or silent cron jobs would displace the log of a crash.
+        kept = Counter[bool]()
+        for name in sorted(by_process, key=last_write, reverse=True):
+            if _is_in_use(self._path.with_name(name)):
+                continue  # However long it has been quiet, its process is running.
+            files = by_process[name]
+            is_empty = not any(status.st_size for status in files.values())
+            kept[is_empty] += 1
+            for file, status in files.items():
+                if kept[is_empty] > EXITED_MAX or status.st_mtime < cutoff:
+                    with suppress(OSError):
+                        file.unlink()
 
     def open(self) -> None:
         """Open the file if it isn't already open, raising `OSError` on failure."""
@@ -138,6 +165,19 @@ def _try_lock(stream: Any) -> bool:
     except OSError:
         return False
     return True
+
+
+def _is_in_use(path: Path) -> bool:
+    """Return whether a process has locked a file, or may have, because we can't look."""
+    try:
+        with open(path, "r+b", buffering=0) as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(file, fcntl.LOCK_UN)  # A child forked just now would keep it otherwise.
+    except (BlockingIOError, PermissionError):
+        return True
+    except OSError:  # Only its backups are left, or the file system has no locks.
+        return False
+    return False
 
 
 def _open_for_appending(path: Path) -> BinaryIO:

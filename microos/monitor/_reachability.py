@@ -186,7 +186,7 @@ class ReachabilityTester:
         return self._report
 
     async def _run_round(self, unheard: tuple[str, ...]) -> None:
-        stagger = min(ROUND_SPACING, STAGGER_PER_NODE * len(self._kernel.members.all()))
+        stagger = min(ROUND_SPACING, STAGGER_PER_NODE * self._kernel.members.count_live())
         start = max(self._next_round, self._clock.now() + stagger * self._random.random())
         self._next_round = start + ROUND_SPACING
         await self._clock.sleep_until(start)

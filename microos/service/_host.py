@@ -137,6 +137,7 @@ class ServiceHost:
             readiness.on_state(self._release)
             return
         await readiness.state_due.wait()
+        await readiness.wait_for_available_state()
         if readiness.has_state.is_set():
             await self._start_hooks()
         else:

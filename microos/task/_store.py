@@ -247,7 +247,7 @@ class TaskStore:
 
     def require_cluster(self, name: str) -> None:
         """Raise if this is a script in a cluster of its own, which would take the task with it."""
-        is_alone = len(self.kernel.members.all()) == 1
+        is_alone = self.kernel.members.count_live() == 1
         if not (is_alone and self.is_stray()):
             return
         data_dir = self.kernel.settings.data_dir

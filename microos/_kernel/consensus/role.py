@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from microos._base.callbacks import do_nothing
+from microos._base.types import NodeId
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.disk.files import OpenLog, replay
@@ -20,15 +21,17 @@ from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.diagnostics import ClusterEstablished, NodeReady
 from microos._kernel.formation.join import cluster_tag
+from microos._kernel.net.links import DIAL_TIMEOUT
 from microos._kernel.net.wire import Channel
 from microos._kernel.readiness import NodeReadiness
+from microos.gossip.members import MemberState, SavedMember
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 
 if TYPE_CHECKING:
     from microos._kernel.consensus.member.group import MemberGroup
 
-CATALOG_TIMEOUT = 1.0
-"""Seconds that a joining node waits for the initial service catalog."""
+FORMER_DIALS_MAX = 16
+"""How many peers of its previous run a node dials for their table, if it knows no other."""
 
 CATALOG_POLL_INTERVAL = 0.01
 """Seconds between checks for a complete service catalog."""
@@ -90,6 +93,8 @@ class RaftRole:
 
     async def _fetch_last_known(self, group: ClientGroup) -> None:
         """Start from a member's last known copy, if no member can confirm its state."""
+        # A member that keeps crashing is always starting, so we don't wait for it forever.
+        trust_starting_at = self._clock.now() + 3 * self._readiness.quorum_patience
         while True:
             await self._clock.sleep_until(self._clock.now() + ASK_INTERVAL)
             if self._readiness.has_state.is_set():
@@ -97,6 +102,8 @@ class RaftRole:
             newest = await find_newest_copy(self._parts)
             if newest is None or not newest.is_stale:
                 continue  # A member that isn't stale has a quorum, and will stream its state.
+            if newest.is_starting and self._clock.now() < trust_starting_at:
+                continue  # It may be our machine's agent, which has yet to reach the majority.
             if await group.load_last_known(newest.member):
                 self._readiness.report_state()
 
@@ -116,14 +123,70 @@ class RaftRole:
         if self._log.caught_up.is_set():  # This is a role change rather than startup.
             return
         await group.wait_caught_up()
-        with self._clock.timeout_at(self._clock.now() + CATALOG_TIMEOUT):
-            while self._members.gossip.core.is_fetching_records:
-                await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
+        await self._wait_for_table(group)
+        await self._wait_for_records()
         self._readiness.report_state()
         self._log.joined.set()
         self._log.caught_up.set()
         self._members.health.enter("ready")
+        self._members.flush()
         self._telemetry.emit("node", NodeReady())
+
+    async def _wait_for_table(self, group: MemberGroup | ClientGroup) -> None:
+        """Wait until a member has told us of all the others, or has failed to in time.
+
+        Catching up doesn't imply that. A large table takes several pages, and the leader may reach
+        a restarted member before that member has reached any seed.
+        """
+        gossip = self._members.gossip
+        if gossip.core.has_received_table:
+            return
+        candidates = [group.leader, *self._members.with_log()]
+        others = [each for each in candidates if each and each != self._local.node_id]
+        sources = others or await self._reach_former_members()
+        if not sources:
+            return
+        gossip.update(lambda core, now: core.request_table(sources[0]))
+        timeout = self._local.settings.gossip.exchange_timeout
+        with self._clock.timeout_at(self._clock.now() + timeout):
+            while not gossip.core.has_received_table:
+                await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
+
+    async def _reach_former_members(self) -> list[NodeId]:
+        """Dial some peers of our previous run, and return those that respond.
+
+        A sole voter catches up without anyone's help, while its clients may still be serving.
+        """
+        links = self._parts.transport.links
+        timeout = DIAL_TIMEOUT * links.timeouts.latency_factor
+        reached: list[NodeId] = []
+
+        async def dial(member: SavedMember) -> None:
+            result = await links.dial(member.address, member.node_id, timeout)
+            if result.outcome == "ok":
+                reached.append(member.node_id)
+
+        former = [each for each in self._members.former if each.state is not MemberState.DEAD]
+        async with trio.open_nursery() as nursery:
+            for member in former[:FORMER_DIALS_MAX]:
+                nursery.start_soon(dial, member)
+        return reached
+
+    async def _wait_for_records(self) -> None:
+        """Wait for the members' service records, for as long as they keep arriving.
+
+        Those announced from now on don't count, because a large cluster always has some under way.
+        """
+        core = self._members.gossip.core
+        timeout = self._local.settings.gossip.exchange_timeout
+        awaited = core.missing_records
+        give_up_at = self._clock.now() + timeout
+        while awaited and self._clock.now() < give_up_at:
+            await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
+            still_missing = awaited & core.missing_records
+            if still_missing != awaited:
+                give_up_at = self._clock.now() + timeout
+            awaited = still_missing
 
     def _members_changed(self) -> None:
         if self._log.group is not None:

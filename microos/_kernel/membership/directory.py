@@ -20,14 +20,14 @@ from microos._kernel.membership.ring_membership import RingMembership, advert_of
 from microos.gossip.members import GossipMember, MemberState
 
 THROTTLE_ABOVE = 50
-"""The cluster size above which membership change notifications are throttled.
+"""The number of live members above which membership change notifications are throttled.
 
 Handling a notification costs O(members), and starting a large cluster produces thousands of
 notifications.
 """
 
 THROTTLE_PER_MEMBER = 0.0002
-"""The minimum number of seconds between notifications, per member above `THROTTLE_ABOVE`."""
+"""The minimum number of seconds between notifications, per live member above `THROTTLE_ABOVE`."""
 
 SUSPICION_INTERVAL = 5.0
 """On a busy host, the seconds between the notifications that only report suspicions."""
@@ -82,9 +82,25 @@ class MemberDirectory:
         """Return an immutable snapshot of all known members, including this node."""
         return self.gossip.members
 
+    def count_live(self) -> int:
+        """Count this node and the live members. Unlike `all`, this omits a day's tombstones."""
+        return self.gossip.core.live_count
+
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the members change, except in health scores or CPU supply."""
         self._callbacks.append(callback)
+
+    def flush(self) -> None:
+        """Report the changes that a throttle is holding back.
+
+        The catalog, the router, the ring and the subscriptions follow `on_change`, so in a large
+        cluster they lag behind gossip. A running node can afford that. But a new one learns the
+        whole cluster in one burst, and its first call would find no service at all. Call this
+        before you tell the application that it may go ahead.
+        """
+        self.gossip.flush()
+        if self._notify_at < inf:
+            self._notify()
 
     def with_log(self) -> list[NodeId]:
         """Return the other live nodes that store a replica of the Raft log. Cost: O(members)."""
@@ -145,6 +161,7 @@ class MemberDirectory:
             LimitError: If the record is longer than `limits.RECORD_MAX`.
         """
         self.gossip.update(lambda gossip, now: gossip.announce(record, now, is_serving=is_serving))
+        self.flush()  # The application may call its own service next.
 
     def update_seeds(self, added: Sequence[Address], removed: Sequence[Address]) -> None:
         """Update the addresses that gossip uses to join the cluster."""
@@ -170,7 +187,7 @@ class MemberDirectory:
         before, self._compared = self._compared, self.all()
         if _are_equal(before, self._compared, without_load):
             return  # Each callback scans the members, which would make scarce CPU time scarcer.
-        interval = THROTTLE_PER_MEMBER * (len(self.all()) - THROTTLE_ABOVE)
+        interval = THROTTLE_PER_MEMBER * (self.count_live() - THROTTLE_ABOVE)
         if self._is_host_busy and _are_equal(before, self._compared, without_suspicions):
             interval = SUSPICION_INTERVAL
         due = self._notified_at + interval

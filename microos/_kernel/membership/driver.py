@@ -69,7 +69,7 @@ ECHO_PREFIX = b"\xc1echo"
 
 MANY_MEMBERS = 500
 CHANGE_INTERVAL = 0.25
-"""Seconds between change notifications when there are more than `MANY_MEMBERS` members.
+"""Seconds between change notifications when there are more than `MANY_MEMBERS` live members.
 
 Each notification costs up to 20 ms, and a faulty member could announce thousands of fake members
 that then fail one at a time.
@@ -288,6 +288,12 @@ class GossipDriver:
         for diagnostic in effects.diagnostics:
             self.on_diagnostic(diagnostic)
 
+    def flush(self) -> None:
+        """Publish any membership change now, despite the throttle."""
+        members = self.core.members()
+        if self._is_publish_scheduled and members is not self.members:
+            self._publish(members)
+
     def _publish_if_changed(self) -> None:
         """Publish any membership change, subject to throttling."""
         if self._is_publish_scheduled:
@@ -296,7 +302,7 @@ class GossipDriver:
         if members is self.members:
             return
 
-        if len(members) <= MANY_MEMBERS:
+        if self.core.live_count <= MANY_MEMBERS:
             self._publish(members)
             return
 

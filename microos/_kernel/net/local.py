@@ -59,6 +59,7 @@ class LocalSocket:
     def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
         self._files: list[Path] = []
         entry = _entry(cluster, address)
+        _remove_abandoned()
         self.socket = self._listen(entry, data_dir)
         with suppress(OSError):
             note = private_directory(entry) / f"project-{entry}"
@@ -109,6 +110,28 @@ class LocalSocket:
         for path in self._files:
             with suppress(OSError):
                 path.unlink()
+
+
+def _remove_abandoned() -> None:
+    """Remove the files of killed nodes. With a random port, no successor ever replaces them."""
+    for directory in _private_directories():
+        for path in directory.glob("[0-9a-f]" * 8 + "-*"):
+            with suppress(OSError):
+                if is_dead_socket(_behind_symlink(path)) or not path.exists():
+                    path.unlink()
+                    path.with_name(f"project-{path.name}").unlink()
+
+
+def is_dead_socket(path: Path) -> bool:
+    """Return whether a Unix socket's file has outlived its process."""
+    # Only ECONNREFUSED means that nobody has the socket open. Test with a datagram socket, so that
+    # a live listener causes another error instead of getting a connection to accept.
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock, socket_path(path) as short:
+            sock.connect(short)
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
 
 
 def sockets(cluster: str, address: str = "") -> list[Path]:

@@ -31,6 +31,7 @@ from microos._base import limits, platform
 from microos._base.forks import close_in_children
 from microos._base.security.user_credential import is_private
 from microos._base.types import Address, is_loopback_host, parse_address
+from microos._kernel.net.local import is_dead_socket
 from microos._kernel.net.network import ByteStream, StreamListener, UdpSocket
 from microos._kernel.net.system import (
     BACKLOG,
@@ -118,7 +119,7 @@ class SharedLoopback:
                 raise PermissionError(f"{directory} isn't this user's own directory; remove it")
             directory.chmod(0o700)  # Kubernetes opens a volume's files to its `fsGroup`.
         for path in directory.glob("*_*_*_*.sock"):
-            if _is_dead(path):
+            if is_dead_socket(path):
                 path.unlink(missing_ok=True)
 
     def _elsewhere(self, protocol: str) -> dict[str, Path]:
@@ -286,14 +287,4 @@ def _send(path: Path, datagram: bytes) -> bool:
     with suppress(OSError), _connect(path, socket.SOCK_DGRAM) as sock:
         sock.send(datagram)
         return True
-    return False
-
-
-def _is_dead(path: Path) -> bool:
-    try:
-        # Only ECONNREFUSED means that nobody has the socket open. Test with a datagram socket, so
-        # that a live listener causes another error instead of getting a connection to accept.
-        _connect(path, socket.SOCK_DGRAM).close()
-    except OSError as error:
-        return error.errno == errno.ECONNREFUSED
     return False

@@ -177,10 +177,9 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
                 ).start()
 
             # Give the node a moment to join, so that it is usable at once.
+            await _join(kernel, plan)
             if settings.client:
-                await _connect(features, plan)
-            else:
-                await _join(kernel, plan)
+                await _require_connection(features, plan)
             if plan.on_joined is not None:
                 await plan.on_joined(kernel)
 
@@ -390,14 +389,14 @@ async def _start_exporters(
     return exporters
 
 
-async def _connect(features: Features, plan: NodePlan) -> None:
-    """Wait for a client to find the cluster.
+async def _require_connection(features: Features, plan: NodePlan) -> None:
+    """Wait for a client's first token if it has found the cluster, and else check that it may run.
 
     Raises:
         NoMemberError: If `must_connect` is set and no member responded in time.
     """
     try:
-        await features.kernel.readiness.wait_ready(plan.join_timeout)
+        await features.kernel.readiness.wait_ready(0.0)
         await features.auth_driver.own_token.wait_tried(POLICY_LOAD_TIMEOUT)
     except NoQuorumError as error:
         if not plan.must_connect:
@@ -417,12 +416,24 @@ async def _connect(features: Features, plan: NodePlan) -> None:
 
 
 async def _join(kernel: Kernel, plan: NodePlan) -> None:
+    """Wait briefly for the node to join its cluster, and longer if it has found that cluster."""
+    timeout = plan.join_timeout * kernel.transport.links.timeouts.latency_factor
+    if kernel.settings.client:
+        with suppress(NoQuorumError):
+            await kernel.readiness.wait_ready(timeout)
+    else:
+        await _join_as_member(kernel, plan, timeout)
+    if plan.process not in ("daemon", "agent", "runner"):  # These make no first call.
+        await kernel.readiness.wait_for_available_state()
+
+
+async def _join_as_member(kernel: Kernel, plan: NodePlan, timeout: float) -> None:
     """Wait for a member to join its cluster.
 
     If no seed responds, return early, because this node may be the first one to start.
     """
     clock = kernel.runtime.clock
-    deadline = clock.now() + plan.join_timeout
+    deadline = clock.now() + timeout
     while not (kernel.readiness.is_ready or kernel.readiness.seeds_exhausted):
         # A node that bootstraps alone first listens for an existing cluster. That would use up
         # the timeout, and `open` would always return just before the services can be called.

@@ -59,7 +59,7 @@ from microos.settings._settings import (
 from microos.trace._instrumentation import instrument
 
 CONNECT_TIMEOUT = 2.0
-"""Seconds that `open` waits for the node to join its cluster."""
+"""Seconds that `open` waits for the node to find its cluster, on a local network."""
 
 OpenNode = Callable[[AdapterFactory], AbstractAsyncContextManager[Node]]
 """Takes the adapter of a front end, and returns the context manager that runs the node."""
@@ -75,7 +75,8 @@ def open(
 ) -> AbstractAsyncContextManager[Node, None]:
     """Return an async context manager that runs a node for a trio application.
 
-    Entering the block starts the node and waits briefly until the node has joined the cluster. When
+    Entering the block starts the node and waits until the node has joined the cluster. It waits
+    about two seconds for a member to respond, and then up to ten more (longer with `wan`). When
     the block exits, the node finishes its in-flight work and hands its data over to the remaining
     nodes. It keeps waiting for as long as the handover makes progress. Ctrl-C or
     `node.abort_shutdown()` cuts this wait short, but cancellation doesn't.

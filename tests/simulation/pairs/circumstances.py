@@ -85,9 +85,10 @@ OLD_LIMITS = {
     "microos._base.limits.EVENT_GROUPS_MAX": 8,
     "microos._base.limits.SERIES_MAX": 12,
     "microos._base.telemetry.durations.SERIES_MAX": 12,
-    # A member's table then costs as much with 25 entries as it otherwise does with 800.
-    "microos._kernel.membership.directory.THROTTLE_ABOVE": 10,
-    "microos._kernel.membership.directory.THROTTLE_PER_MEMBER": 0.01,
+    # A few members then hold changes back as a hundred do. A much longer delay would hide faults,
+    # because a new process would get the members and their services in a single notification.
+    "microos._kernel.membership.directory.THROTTLE_ABOVE": 0,
+    "microos._kernel.membership.directory.THROTTLE_PER_MEMBER": 0.0006,
 }
 OLD_SETTINGS = {"task": {"quota": 1024 * 1024, "remembered_ids": 20}}
 """With these, a short history fills the tables that take a real cluster months."""
@@ -111,9 +112,17 @@ async def old(world: World) -> None:
                 report = microos.remote("orders.report", returns=bytes)
                 await (await node.tasks.enqueue(report, id=f"report-{number}-{copy}")).result()
 
+    # The shop has so many instances that a script is bound to know one, but this has only one.
+    # Its labels are too long for a datagram, so its record arrives after the member table.
+    async with eu.new_process(_bygone_release(0, **dict.fromkeys("abcd", "x" * 100))):
+        await asyncio.sleep(2)
+        for _ in range(5):
+            async with eu.new_process() as script:
+                await script.call(microos.remote("orders.count_0", returns=None))
 
-def _bygone_release(number: int) -> microos.Service:
-    service = microos.Service("orders", version=f"0.{number}")
+
+def _bygone_release(number: int, **labels: str) -> microos.Service:
+    service = microos.Service("orders", version=f"0.{number}", labels=labels)
 
     @service.on("price.changed", group=f"prices-{number}", durable=True)
     async def reprice(item: str) -> None:

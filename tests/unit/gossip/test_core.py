@@ -691,3 +691,54 @@ def test_updates_in_any_order_and_repetition_yield_the_same_table(
         tables.append([(m.node_id, m.state, m.incarnation, m.states) for m in node.members()])
 
     assert tables[0] == tables[1]
+
+
+def test_the_probe_rotation_forgets_departed_members() -> None:
+    node = core_with("a", "b", "c")
+    node.receive(left("b", 10), sender("b"), 0.02)
+    node.receive(dead("c", 10), sender("a"), 0.02)
+    assert node._prober.schedule._rotation == ["a"]
+
+
+def test_tombstones_keep_no_live_member_out_of_a_full_table(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos.gossip.updates.MEMBERS_MAX", 3)
+    node = core_with("a", "b")
+    node.receive(left("b", 10), sender("b"), 0.02)
+    node.receive(alive("c"), sender("c"), 0.03)
+    node.receive(alive("d"), sender("d"), 0.03)
+    node.check()
+    assert [member.node_id for member in node.members()] == ["a", "c", "me"]
+
+
+def test_killed_processes_take_no_pings_from_a_member_that_is_cut_off() -> None:
+    node = core()
+    for number in range(200):
+        killed = replace(dead(f"worker{number}", 1), host="10.0.0.3", port=number + 1)
+        node.receive(killed, sender("a"), 0.0)
+    silent = replace(dead("b", 1), evidence=EvidenceKind.SILENCE, host="10.0.0.2", port=ord("b"))
+    node.receive(silent, sender("a"), 0.0)
+
+    effects = run(node, 1.5 * GossipSettings().reconnect_interval)
+    assert any(sent_messages(each, to="b") for each in effects)
+
+
+def test_a_restarted_node_dials_its_live_peer_among_many_dead_ones() -> None:
+    former = [
+        SavedMember(NodeId(f"worker{number}"), "", Address("10.0.0.3", number), MemberState.DEAD)
+        for number in range(200)
+    ]
+    former.append(SavedMember(NodeId("b"), "b", address("b"), MemberState.ALIVE))
+    node = core(MemberFile(Incarnation(1), tuple(former)))
+    assert address("b") in [dial.address for each in run(node, 1.0) for dial in each.dials]
+
+
+def test_only_the_last_page_from_a_member_completes_the_table() -> None:
+    node = core()
+    node.receive(PushPull(0, True, True, [alive("a")]), sender("a", link=True), 0.1)
+    first_page = PushPull(0, False, False, [alive("b")], is_last=False)
+    node.receive(first_page, sender("b", link=True), 0.1)
+    before = node.has_received_table
+    node.receive(replace(first_page, is_last=True), sender("b", link=True), 0.1)
+    assert (before, node.has_received_table) == (False, True)

@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import resource
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -14,7 +15,7 @@ from unittest.mock import Mock, call
 import pytest
 
 from microos._base.telemetry.background_sender import flush
-from microos.log._file import RotatingLogFile
+from microos.log._file import EXITED_MAX, RotatingLogFile
 from microos.log._formats import EcsFormatter
 from microos.log._output import DAY, BackgroundHandler, LogOutput, StandardStream
 
@@ -132,3 +133,27 @@ def test_only_the_old_logs_of_other_workers_are_cleaned_up(tmp_path: Path) -> No
 
     remaining = {path.name for path in tmp_path.iterdir()}
     assert remaining == others | {recent, "shop.log", f"shop.pid{os.getpid()}.log"}
+
+
+def test_the_logs_of_exited_processes_make_way_but_never_those_of_running_ones(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "shop.log"
+    with closing(file(path)) as first, closing(file(path)) as quiet:
+        first.write(b"first\n")
+        quiet.write(b"long ago\n")
+        os.utime(str(quiet), (0, 0))
+        first.close()
+        now = time.time()
+        for number in range(200):  # The later half has logged nothing.
+            exited = tmp_path / f"shop.pid{10**8 + number}.log"
+            exited.write_text("line\n" * (number < 100))
+            os.utime(exited, (now - 1 + number / 1000,) * 2)
+
+        with closing(file(path)) as successor:
+            successor.open()
+
+        newest = [*range(100 - EXITED_MAX, 100), *range(200 - EXITED_MAX, 200)]
+        kept = {f"shop.pid{10**8 + number}.log" for number in newest}
+        remaining = {each.name for each in tmp_path.iterdir()}
+        assert remaining == kept | {"shop.log", f"shop.pid{os.getpid()}.log"}

@@ -4,6 +4,10 @@ A member only streams its state while a majority confirms it. If that were the o
 process could restart during an outage, although the surviving members know the config. A node that
 has no state may therefore take a member's *last known copy*, which it reports as stale. A node that
 has state never does, so a stale copy can't replace a newer one.
+
+Lifespan hooks run only once, so a stale copy must be the last resort. A member that has just
+restarted can't tell an outage from a network that is still coming up, and therefore looks for a
+quorum for some seconds before it uses its own copy. Its clients wait for that verdict too.
 """
 
 from __future__ import annotations
@@ -35,6 +39,8 @@ class KnownCopy(msgspec.Struct, frozen=True, array_like=True):
     is_stale: bool
     group: tuple[NodeId, ...]
     """The nodes that hold the log, according to this copy."""
+    is_starting: bool = False
+    """Whether the member is still looking for a quorum, and doesn't use this copy itself yet."""
 
 
 _decode_copy: Decoder[KnownCopy] = Decoder(KnownCopy)
@@ -62,5 +68,9 @@ async def find_newest_copy(parts: GroupParts) -> KnownCopy | None:
     async with trio.open_nursery() as nursery:
         for member in parts.members.with_log():
             nursery.start_soon(ask, member)
+    return max(copies, key=_rank, default=None)
+
+
+def _rank(copy: KnownCopy) -> tuple[int, bool, Index, bool]:
     # A recovery starts a new epoch, which supersedes even the higher indexes of earlier ones.
-    return max(copies, key=lambda each: (each.epoch, not each.is_stale, each.index), default=None)
+    return copy.epoch, not copy.is_stale, copy.index, not copy.is_starting

@@ -22,7 +22,7 @@ leases, so a member must have a majority's confirmation before it says so.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from math import inf
@@ -157,7 +157,14 @@ class _SharedSnapshot:
 class StateStreamer:
     """Serves the clients and observers that follow this member."""
 
-    def __init__(self, parts: GroupParts, log: ReplicatedLog, finder: ClusterFinder) -> None:
+    def __init__(
+        self,
+        parts: GroupParts,
+        log: ReplicatedLog,
+        finder: ClusterFinder,
+        has_state: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._has_state = has_state
         self._local = parts.local
         self._clock = parts.local.runtime.clock
         self._failover_timeout = parts.transport.links.timeouts.failover
@@ -297,7 +304,9 @@ class StateStreamer:
         state = self._require_copy()
         group = tuple(state.configuration.members())
         node_id = self._local.node_id
-        return encode(KnownCopy(node_id, state.epoch, state.applied, self._log.is_stale, group))
+        is_stale = self._log.is_stale
+        is_starting = not self._has_state()
+        return encode(KnownCopy(node_id, state.epoch, state.applied, is_stale, group, is_starting))
 
     async def _feed(self, call: IncomingCall) -> bytes:
         """Serve one follower's stream: decide where it starts, and then keep it going."""

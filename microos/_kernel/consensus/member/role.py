@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from math import inf
 from typing import Literal
 
 import trio
@@ -63,7 +64,7 @@ VACANCY_TIMEOUT = 2.0
 """Seconds to wait for a response from `HAS_VACANCY` or `IS_REPLACED`."""
 
 CATCH_UP_TIMEOUT = 10.0
-"""Seconds after which a restarted member uses its own copy, although others have a quorum."""
+"""Seconds without progress after which a restarted member uses its own copy, despite a quorum."""
 
 _decode_bool: Decoder[bool] = Decoder(bool)
 
@@ -90,7 +91,7 @@ class MemberRole(RaftRole):
         self._epochs = epochs
 
         # Clients and observers follow this node until it begins to shut down.
-        self._streamer = StateStreamer(parts, log, finder)
+        self._streamer = StateStreamer(parts, log, finder, readiness.has_state.is_set)
         shutdown.on_stop(lambda deadline: self._streamer.end())
 
         self._calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
@@ -221,6 +222,8 @@ class MemberRole(RaftRole):
         """
         started = self._clock.now()
         node_id = self._local.node_id
+        progress: tuple[int, int] | None = None
+        progressed_at = -inf
         while True:
             await self._clock.sleep_until(self._clock.now() + ASK_INTERVAL)
             if self._readiness.has_state.is_set():
@@ -229,7 +232,11 @@ class MemberRole(RaftRole):
             waited = self._clock.now() - started
 
             has_quorum = group.leader is not None or (newest is not None and not newest.is_stale)
-            if has_quorum and waited < CATCH_UP_TIMEOUT:
+            position = (group.state_machines.applied, group.snapshots.received)
+            if has_quorum and position != progress:
+                progress = position
+                progressed_at = self._clock.now()
+            if self._clock.now() < progressed_at + CATCH_UP_TIMEOUT:
                 continue  # Prefer catching up, as the config may have changed while we were down.
 
             # A node that the group may need for an election must keep its log.
@@ -243,6 +250,8 @@ class MemberRole(RaftRole):
                 # Keep the log at first, in case the group is merely electing a leader.
                 if waited > 2 * self._local.settings.raft.election_timeout_max:
                     return "observe"
+            elif waited < self._readiness.quorum_patience:
+                continue  # The majority may be well, and our own network late or slow.
             elif is_copy(group.state_machines, node_id):  # It reaches at least to our joining.
                 self._readiness.report_state()  # The next iteration returns "stay".
 

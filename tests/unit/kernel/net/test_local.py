@@ -141,3 +141,16 @@ async def test_a_node_with_a_secret_serves_its_own_user_without_it(
         UnavailableError, match=r"cannot connect to a node in .*: none is running there"
     ):
         ask(f"{directory}/")
+
+
+def test_the_files_of_killed_nodes_are_removed(directory: Path, runtime: Path) -> None:
+    running = LocalSocket("shop", "127.0.0.1:1", None)
+    LocalSocket("shop", "127.0.0.1:2", None).socket.close()
+    LocalSocket("bank", "127.0.0.1:3", directory).socket.close()
+
+    new = LocalSocket("shop", "127.0.0.1:4", None)
+
+    assert {path.name[-1] for path in runtime.glob("*:*")} == {"1", "4"}
+    for each in (running, new):
+        each.socket.close()
+        each.close()
