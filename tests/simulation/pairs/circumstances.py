@@ -88,7 +88,7 @@ OLD_LIMITS = {
     # A few members then hold changes back as a hundred do. A much longer delay would hide faults,
     # because a new process would get the members and their services in a single notification.
     "microos._kernel.membership.directory.THROTTLE_ABOVE": 0,
-    "microos._kernel.membership.directory.THROTTLE_PER_MEMBER": 0.0006,
+    "microos._kernel.membership.directory.THROTTLE_PER_MEMBER": 0.002,
 }
 OLD_SETTINGS = {"task": {"quota": 1024 * 1024, "remembered_ids": 20}}
 """With these, a short history fills the tables that take a real cluster months."""
@@ -116,7 +116,7 @@ async def old(world: World) -> None:
     # Its labels are too long for a datagram, so its record arrives after the member table.
     async with eu.new_process(_bygone_release(0, **dict.fromkeys("abcd", "x" * 100))):
         await asyncio.sleep(2)
-        for _ in range(5):
+        for _ in range(10):
             async with eu.new_process() as script:
                 await script.call(microos.remote("orders.count_0", returns=None))
 
