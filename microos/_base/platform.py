@@ -327,6 +327,18 @@ def peer_user_id(sock: socket.socket) -> int | None:
     return None
 
 
+def is_dead_socket(path: Path) -> bool:
+    """Return whether a Unix socket's file has outlived its process."""
+    # Only ECONNREFUSED means that nobody has the socket open. Test with a datagram socket, so that
+    # a live listener causes another error instead of getting a connection to accept.
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock, socket_path(path) as short:
+            sock.connect(short)
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
 def peer_process_id(sock: socket.socket) -> int | None:
     """Return the process at the other end of a Unix socket, or None if the system doesn't tell."""
     with suppress(OSError):

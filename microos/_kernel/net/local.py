@@ -25,7 +25,7 @@ from pathlib import Path
 
 from microos._base.forks import close_in_children
 from microos._base.hashing import label_hash
-from microos._base.platform import SOCKET_PATH_MAX, peer_process_id, socket_path
+from microos._base.platform import SOCKET_PATH_MAX, is_dead_socket, peer_process_id, socket_path
 from microos._base.security.paths import why_untrusted
 from microos._base.security.user_credential import is_private, make_private
 from microos._base.test_runs import current_test_run
@@ -120,18 +120,6 @@ def _remove_abandoned() -> None:
                 if is_dead_socket(_behind_symlink(path)) or not path.exists():
                     path.unlink()
                     path.with_name(f"project-{path.name}").unlink()
-
-
-def is_dead_socket(path: Path) -> bool:
-    """Return whether a Unix socket's file has outlived its process."""
-    # Only ECONNREFUSED means that nobody has the socket open. Test with a datagram socket, so that
-    # a live listener causes another error instead of getting a connection to accept.
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock, socket_path(path) as short:
-            sock.connect(short)
-    except OSError as error:
-        return isinstance(error, ConnectionRefusedError)
-    return False
 
 
 def sockets(cluster: str, address: str = "") -> list[Path]:

@@ -31,7 +31,6 @@ from microos._base import limits, platform
 from microos._base.forks import close_in_children
 from microos._base.security.user_credential import is_private
 from microos._base.types import Address, is_loopback_host, parse_address
-from microos._kernel.net.local import is_dead_socket
 from microos._kernel.net.network import ByteStream, StreamListener, UdpSocket
 from microos._kernel.net.system import (
     BACKLOG,
@@ -119,7 +118,7 @@ class SharedLoopback:
                 raise PermissionError(f"{directory} isn't this user's own directory; remove it")
             directory.chmod(0o700)  # Kubernetes opens a volume's files to its `fsGroup`.
         for path in directory.glob("*_*_*_*.sock"):
-            if is_dead_socket(path):
+            if platform.is_dead_socket(path):
                 path.unlink(missing_ok=True)
 
     def _elsewhere(self, protocol: str) -> dict[str, Path]:
