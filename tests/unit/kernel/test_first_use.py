@@ -119,7 +119,7 @@ def test_the_first_call_waits_for_records_that_take_seconds_to_arrive() -> None:
         assert await cluster[3].call(COUNT) == 1
 
     stock = stock_service([], endpoints=120)
-    settings = Settings.lan()
+    settings = Settings.wan()  # With less patience, gossip would declare the members dead.
     run_cluster(scenario, 4, first=3, settings=settings, services=lambda n: [stock] * (n < 3))
 
 
