@@ -25,7 +25,7 @@ from pathlib import Path
 
 from microos._base.forks import close_in_children
 from microos._base.hashing import label_hash
-from microos._base.platform import SOCKET_PATH_MAX, peer_process_id, socket_path
+from microos._base.platform import SOCKET_PATH_MAX, is_dead_socket, peer_process_id, socket_path
 from microos._base.security.paths import why_untrusted
 from microos._base.security.user_credential import is_private, make_private
 from microos._base.test_runs import current_test_run
@@ -59,6 +59,7 @@ class LocalSocket:
     def __init__(self, cluster: str, address: str, data_dir: str | Path | None) -> None:
         self._files: list[Path] = []
         entry = _entry(cluster, address)
+        _remove_abandoned()
         self.socket = self._listen(entry, data_dir)
         with suppress(OSError):
             note = private_directory(entry) / f"project-{entry}"
@@ -109,6 +110,16 @@ class LocalSocket:
         for path in self._files:
             with suppress(OSError):
                 path.unlink()
+
+
+def _remove_abandoned() -> None:
+    """Remove the files of killed nodes. With a random port, no successor ever replaces them."""
+    for directory in _private_directories():
+        for path in directory.glob("[0-9a-f]" * 8 + "-*"):
+            with suppress(OSError):
+                if is_dead_socket(_behind_symlink(path)) or not path.exists():
+                    path.unlink()
+                    path.with_name(f"project-{path.name}").unlink()
 
 
 def sockets(cluster: str, address: str = "") -> list[Path]:

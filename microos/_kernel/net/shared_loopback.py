@@ -118,7 +118,7 @@ class SharedLoopback:
                 raise PermissionError(f"{directory} isn't this user's own directory; remove it")
             directory.chmod(0o700)  # Kubernetes opens a volume's files to its `fsGroup`.
         for path in directory.glob("*_*_*_*.sock"):
-            if _is_dead(path):
+            if platform.is_dead_socket(path):
                 path.unlink(missing_ok=True)
 
     def _elsewhere(self, protocol: str) -> dict[str, Path]:
@@ -286,14 +286,4 @@ def _send(path: Path, datagram: bytes) -> bool:
     with suppress(OSError), _connect(path, socket.SOCK_DGRAM) as sock:
         sock.send(datagram)
         return True
-    return False
-
-
-def _is_dead(path: Path) -> bool:
-    try:
-        # Only ECONNREFUSED means that nobody has the socket open. Test with a datagram socket, so
-        # that a live listener causes another error instead of getting a connection to accept.
-        _connect(path, socket.SOCK_DGRAM).close()
-    except OSError as error:
-        return error.errno == errno.ECONNREFUSED
     return False

@@ -157,10 +157,19 @@ async def come_and_go(nodes: testing.Cluster, number: int) -> str:
     return node_id
 
 
+async def delete_what_is_reported(node: microos.Node) -> None:
+    """Follow `doctor`'s advice about the things that only an operator can know to be retired."""
+    for outage in node.monitor.outages():
+        await node.monitor.forget_service(outage.name)
+    for group in await node.events.groups():
+        if not group.consumers:
+            await node.events.delete_group(group.name)
+
+
 async def let_time_pass(nodes: testing.Cluster, seconds: float) -> None:
     for number in range(COMING_AND_GOING):
         nodes.pause(number, seconds)
-    await nodes.sleep(seconds + 70.0)
+    await nodes.sleep(seconds + 3.0)
 
 
 def holders(nodes: testing.Cluster, departed: list[str], *, without: set[str]) -> Counter[str]:
@@ -171,7 +180,11 @@ def holders(nodes: testing.Cluster, departed: list[str], *, without: set[str]) -
 
 
 def test_a_cluster_forgets_what_has_come_and_gone() -> None:
-    settings = microos.Settings.local(secret=microos.auth.generate_secret(), raft={"voters": 3})
+    settings = microos.Settings.local(
+        secret=microos.auth.generate_secret(),
+        raft={"voters": 3},
+        discovery={"deregister_after": 30.0},  # Time in a pause doesn't count toward this.
+    )
 
     @testing.cluster(5, shop, settings=settings, schedules=True, timeout=50 * DAY)
     async def scenario(nodes: testing.Cluster) -> None:
@@ -182,8 +195,11 @@ def test_a_cluster_forgets_what_has_come_and_gone() -> None:
 
         departed = [await come_and_go(nodes, number) for number in range(ROUNDS)]
         assert len(holders(nodes, departed, without=set(BOUNDED))) > 20, "the search is blind"
-        for seconds in (3600.0, 2 * DAY, 8 * DAY, 31 * DAY):
-            await let_time_pass(nodes, seconds)
+        await nodes.sleep(60.0)
+        await delete_what_is_reported(nodes[0])
+        for _ in range(32):
+            await let_time_pass(nodes, DAY)
+        await nodes.sleep(70.0)
 
         remembering = holders(nodes, departed, without=set(BOUNDED))
         assert not remembering, "\n".join(f"{name}: {n}" for name, n in remembering.items())
