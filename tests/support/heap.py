@@ -22,27 +22,31 @@ SIMULATOR = ("microos.testing", "microos._kernel.storage.memory", "tests.")
 
 def snapshot(node: Node) -> Counter[str]:
     """Count the objects that are reachable from a node, by the nearest attribute or task."""
-    return Counter(holder for _, holder in _walk(node, ()))
+    return Counter(holder for _, holder in _walk(node, seen={}))
 
 
 def strings(node: Node, without: Container[str] = ()) -> Iterator[tuple[str, str]]:
     """Yield each string that is reachable from a node, with the nearest attribute or task.
 
     Args:
-        without: The attributes not to follow. What they share with others is still found.
+        without: The attributes and tasks not to look into. A string or another object that they
+            share with others is still found there.
     """
-    for value, holder in _walk(node, without, repeats=(str, bytes, bytearray)):
-        if isinstance(value, str):
-            yield value, holder
-        elif isinstance(value, bytes | bytearray):
-            yield value.decode("latin-1"), holder
+    skipped = {
+        id(referent): referent
+        for value, _ in _walk(node, seen={})
+        for name, referent in _referents(value)
+        if name in without
+    }
+    for value, holder in _walk(node, seen=skipped, repeats=(str, bytes, bytearray)):
+        if isinstance(value, str | bytes | bytearray) and holder not in without:
+            yield value if isinstance(value, str) else value.decode("latin-1"), holder
 
 
 def _walk(
-    node: Node, without: Container[str], repeats: tuple[type, ...] = ()
+    node: Node, seen: dict[int, object], repeats: tuple[type, ...] = ()
 ) -> Iterator[tuple[object, str]]:
-    """Yield each object once, or once for every reference if its type is in `repeats`."""
-    seen: dict[int, object] = {}
+    """Yield each object not yet `seen`. Those of a type in `repeats` come once per reference."""
     # The node comes first, so that a task only counts what no attribute holds.
     tasks = _tasks(features_of(node).kernel.tasks._nursery)
     for root in [(node, "Node"), *((task.coro, task.name) for task in tasks)]:
@@ -52,7 +56,7 @@ def _walk(
             yield current, holder
             for name, referent in _referents(current):
                 is_new = id(referent) not in seen or type(referent) in repeats
-                if is_new and (name or holder) not in without and not _is_outside(referent):
+                if is_new and not _is_outside(referent):
                     seen[id(referent)] = referent
                     queue.append((referent, name or holder))
 

@@ -380,6 +380,11 @@ class Metric(Generic[S]):
             f"{named or list(values)}; call labels() with one value per label"
         )
 
+    def _remove(self, *values: str) -> None:
+        """Stop exporting a series whose subject is gone, so that it makes room for others."""
+        with _lock:
+            self._series.pop(values, None)
+
     def reset(self) -> None:
         """Reset all series."""
         for series in list(self._series.values()):

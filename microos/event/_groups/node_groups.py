@@ -89,6 +89,8 @@ class ConsumerGroups:
         )
 
     def _on_event(self, event: object) -> None:
+        if isinstance(event, GroupChanged) and event.group not in self.state_machine.groups:
+            self._expired_counter._remove(event.group)
         for consumer in self.consumers:
             if isinstance(event, StateMachineRestored) or (
                 isinstance(event, GroupChanged) and event.group == consumer.declared.group

@@ -80,7 +80,7 @@ _UNTIL_ACKNOWLEDGED = 1 << 32
 
 
 class GroupChanged(msgspec.Struct, frozen=True):
-    """A group's consumers, partition assignment or interventions changed."""
+    """A group's consumers, partition assignment or interventions changed, or it was deleted."""
 
     group: str
 
@@ -240,7 +240,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 events.append(GroupChanged(command.group))
                 return GroupCommandApplied()
             case DeleteGroup():
-                self._delete(command.group)
+                self._delete(command.group, events)
                 return GroupCommandApplied()
             case ResolveFailing():
                 return GroupCommandApplied(accepted=self._intervene(command, stamp, events))
@@ -265,7 +265,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if is_new:
             if body.is_forwarding:
                 self._check_group_quota(body)
-            replaced = self._make_room(body, stamp)
+            replaced = self._make_room(body, stamp, events)
             self._create(body)
         group = self.groups[body.group]
         self._check_join(group, body)
@@ -285,7 +285,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if self._timed_since is not None:
             group.used_at = stamp.time
 
-    def _make_room(self, body: JoinGroup, stamp: CommandStamp) -> str:
+    def _make_room(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> str:
         """Delete an abandoned group if a new one needs its place, and return its name.
 
         Raises:
@@ -310,7 +310,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 "within a week; delete unused groups with `microos event delete-group`",
                 reason="count",
             )
-        self._delete(name)
+        self._delete(name, events)
         self._audit_join(body, "delete group", name, f"abandoned, replaced by {body.group}", stamp)
         return name
 
@@ -534,7 +534,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             AuditRecord(by.time, by.actor, by.node, action, body.group, details, revision)
         )
 
-    def _delete(self, name: str) -> None:
+    def _delete(self, name: str, events: list[object]) -> None:
         if self.groups[name].consumers:
             raise ConflictError(
                 f"consumer group {name!r} still has consumers; stop them before deleting the group",
@@ -542,6 +542,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             )
         del self.groups[name]
         del self.failures[name]
+        events.append(GroupChanged(name))
 
     def on_sessions_ended(
         self, sessions: tuple[SessionId, ...], stamp: CommandStamp

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections import Counter
+from collections.abc import Container
 from contextlib import suppress
 
 import pytest
@@ -21,13 +21,63 @@ from tests.support import heap
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-BOUNDED: dict[str, str] = {
+BOUNDED = {
+    # Histories, whose purpose is to remember.
+    "AuditTrail._entries": "each trail's number of records",
+    "ConfigStateMachine._deleted": "DOCUMENTS_MAX",
+    "ConfigStateMachine._earlier": "HISTORY_BYTES_MAX",
+    "ConfigStateMachine._earlier_revisions": "HISTORY_BYTES_MAX",
+    "DurableStore._recent_changes": "KV_DURABLE_CHANGES",
+    "EntryStore._slots": "PROCESSES_MAX for each label in the metrics ledger",
+    "GroupFailures.letters": "DEAD_LETTERS_LISTED",
+    "RaftLog._entries": "raft.trailing_bytes",
+    "ServiceCatalog.history": "INSTANCE_CHANGES_MAX",
+    # Tables and caches that make room for new entries when they are full.
+    "CoordinatorDeduplicator._watermarks": "KV_OUTCOMES_MAX",
+    "DurableNames.names": "KV_DURABLE_BUCKETS_MAX",
+    "EventWriter.check_publishable": "TOPIC_CACHE_SIZE",
+    "GossipState.join_outcomes": "BOUNDED_MAX",
+    "GossipTable._recent_records": "16 records",
+    "Kv._reopen": "HANDLES_KEPT",
+    "LagMeter._handled_until": "the number of groups",
+    "Routing._endpoints": "ROUTER_ENDPOINTS",
+    "Routing._seen_services": "ROUTER_SERVICES",
+    "Routing._services": "ROUTER_ENDPOINTS",
+    "SpanRecorder._blocks": "SPANS_MAX",
+    "SpanRecorder.open_block": "BLOCK_SIZE",
+    "TtlClock.offsets": "READINGS_MAX",
+    "WriteShedder._shedder_of": "KINDS_MAX",
+    "_RetentionBucket._retained_at": "TRACES_WAITING",
 }
-"""The attributes that may remember, each with what bounds it. Prefer removing an entry's cause."""
+"""The attributes that may remember, each with its bound. A limit that only fills isn't one."""
+
+UNTIL_NEXT_USE = {
+    "CoordinatorDeduplicator._outcomes",
+    "DataLossReporter._previous",
+    "HealthEvaluator._findings",
+    "HealthEvaluator._network_results",
+    "HealthEvaluator._seen",
+    "HealthEvaluator._snapshot",
+    "HealthEvaluator._snapshots",
+    "History._batches",
+    "LinkManager._peers",
+    "MessageBus._last_published",
+    "PlatformEvents._queue",
+    "RaftInbox._heard",
+    "RaftInbox._proposed",
+    "ReachabilityTester._report",
+    "RegistrationTracker._trackers",
+    "ReplicatedLog._volatile",
+    "TokenCodec._signed",
+    "TransitClock._peers",
+    "_ArchiveWrite.requests",
+    "microos._kernel.membership.driver.GossipDriver._save_member_file",
+    "microos.task._reporter.OutcomeReporter.run",
+}
+"""The attributes and tasks that keep their latest value, or are pruned whenever they grow."""
 
 MARKER = "zq9"
 DAY = 86_400.0
-ROUNDS = 4
 LASTING_CLIENT = 3
 COMING_AND_GOING = 4
 
@@ -123,9 +173,8 @@ async def use_everything(node: microos.Node, name: str, user: str) -> None:
     await node.config.delete(name)
 
 
-async def come_and_go(nodes: testing.Cluster, number: int) -> str:
+async def come_and_go(nodes: testing.Cluster, name: str, number: int) -> str:
     """Run a process with names of its own, end it in one of four ways, and return its node ID."""
-    name = f"{MARKER}x{number}"
     is_client, crashes = number % 2 == 0, number % 4 >= 2
     operator = nodes[0]
     nodes.erase_disk(COMING_AND_GOING)
@@ -154,6 +203,7 @@ async def come_and_go(nodes: testing.Cluster, number: int) -> str:
     else:
         await nodes.leave(COMING_AND_GOING)
     await nodes.sleep(20.0)
+    await operator.events.topic(f"order.{name}", str).publish(name)  # It expires unhandled.
     return node_id
 
 
@@ -172,11 +222,19 @@ async def let_time_pass(nodes: testing.Cluster, seconds: float) -> None:
     await nodes.sleep(seconds + 3.0)
 
 
-def holders(nodes: testing.Cluster, departed: list[str], *, without: set[str]) -> Counter[str]:
-    """Count the strings that have a marker, by the attribute that holds them."""
-    marked = re.compile("|".join(map(re.escape, [MARKER, *departed])))
-    found = [each for node in nodes.nodes for each in heap.strings(node, without)]
-    return Counter(holder for text, holder in found if marked.search(text))
+def holders(nodes: testing.Cluster, departed: list[str], allowed: Container[str]) -> dict[str, str]:
+    """Return each attribute that holds a marker but isn't allowed to, with an example."""
+    marked = re.compile(f".{{0,40}}({'|'.join([MARKER, *departed])}).{{0,40}}", re.DOTALL)
+    return {
+        holder: match[0]
+        for node in nodes.nodes
+        for text, holder in heap.strings(node, without=allowed)
+        if any(each in text for each in (MARKER, *departed)) and (match := marked.search(text))
+    }
+
+
+def report(found: dict[str, str]) -> str:
+    return "\n".join(f"{holder} still has {text!r}" for holder, text in sorted(found.items()))
 
 
 def test_a_cluster_forgets_what_has_come_and_gone() -> None:
@@ -193,15 +251,18 @@ def test_a_cluster_forgets_what_has_come_and_gone() -> None:
         nodes.deploy(LASTING_CLIENT)  # A client that serves nothing takes part in less gossip.
         await nodes.open(LASTING_CLIENT, client=True)
 
-        departed = [await come_and_go(nodes, number) for number in range(ROUNDS)]
-        assert len(holders(nodes, departed, without=set(BOUNDED))) > 20, "the search is blind"
+        departed = [await come_and_go(nodes, f"{MARKER}x{number}", number) for number in range(4)]
+        assert len(holders(nodes, departed, BOUNDED)) > 20, "the search is blind"
         await nodes.sleep(60.0)
+        await let_time_pass(nodes, 2 * DAY)
         await delete_what_is_reported(nodes[0])
         for _ in range(32):
             await let_time_pass(nodes, DAY)
         await nodes.sleep(70.0)
 
-        remembering = holders(nodes, departed, without=set(BOUNDED))
-        assert not remembering, "\n".join(f"{name}: {n}" for name, n in remembering.items())
+        assert not (found := holders(nodes, departed, {*BOUNDED, *UNTIL_NEXT_USE})), report(found)
+        for number in range(2):
+            await come_and_go(nodes, f"next{number}", number)
+        assert not (found := holders(nodes, departed, BOUNDED)), report(found)
 
     scenario()
