@@ -38,7 +38,7 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
                     if isinstance(piece, bytes):
                         output.write(piece)
                     else:
-                        omissions = piece
+                        omissions = piece["omissions"]
             size = output.tell()
     except OSError as error:
         raise StorageError(f"cannot write {file}: {error.strerror}") from error

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections import Counter, deque
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager
 from types import CodeType, FrameType, FunctionType, ModuleType
 
@@ -22,34 +23,52 @@ SIMULATOR = ("microos.testing", "microos._kernel.storage.memory", "tests.")
 
 def snapshot(node: Node) -> Counter[str]:
     """Count the objects that are reachable from a node, by the nearest attribute or task."""
-    return Counter(holder for _, holder in _walk(node, seen={}))
+    return Counter(holder for _, holder in _walk(_roots_of(node), seen={}))
 
 
-def strings(node: Node, without: Container[str] = ()) -> Iterator[tuple[str, str]]:
-    """Yield each string that is reachable from a node, with the nearest attribute or task.
+def leaves(nodes: Iterable[Node], without: Container[str]) -> Iterator[tuple[str | int, str]]:
+    """Yield each string and integer that the nodes or our modules keep, with its nearest holder.
 
     Args:
-        without: The attributes and tasks not to look into. A string or another object that they
-            share with others is still found there.
+        without: The attributes, tasks and module variables not to look into. What they share with
+            others is still found there.
     """
+    roots = [*(root for node in nodes for root in _roots_of(node)), *_module_variables()]
     skipped = {
         id(referent): referent
-        for value, _ in _walk(node, seen={})
+        for value, _ in _walk(roots, seen={})
         for name, referent in _referents(value)
         if name in without
     }
-    for value, holder in _walk(node, seen=skipped, repeats=(str, bytes, bytearray)):
-        if isinstance(value, str | bytes | bytearray) and holder not in without:
-            yield value if isinstance(value, str) else value.decode("latin-1"), holder
+    roots = [(value, holder) for value, holder in roots if holder not in without]
+    for value, holder in _walk(roots, seen=skipped, repeats=(str, bytes, bytearray, int)):
+        if holder in without:
+            continue
+        if isinstance(value, bytes | bytearray):
+            yield value.decode("latin-1"), holder
+        elif isinstance(value, str | int):
+            yield value, holder
+
+
+def _roots_of(node: Node) -> list[tuple[object, str]]:
+    # The node comes first, so that a task only counts what no attribute holds.
+    tasks = _tasks(features_of(node).kernel.tasks._nursery)
+    return [(node, "Node"), *((task.coro, task.name) for task in tasks)]
+
+
+def _module_variables() -> Iterator[tuple[object, str]]:
+    for module_name, module in sorted(sys.modules.items()):
+        if module_name.startswith("microos") and not module_name.startswith(SIMULATOR):
+            for name, value in vars(module).items():
+                if isinstance(value, list | dict | set | deque) and not name.startswith("__"):
+                    yield value, f"{module_name}.{name}"
 
 
 def _walk(
-    node: Node, seen: dict[int, object], repeats: tuple[type, ...] = ()
+    roots: Iterable[tuple[object, str]], seen: dict[int, object], repeats: tuple[type, ...] = ()
 ) -> Iterator[tuple[object, str]]:
     """Yield each object not yet `seen`. Those of a type in `repeats` come once per reference."""
-    # The node comes first, so that a task only counts what no attribute holds.
-    tasks = _tasks(features_of(node).kernel.tasks._nursery)
-    for root in [(node, "Node"), *((task.coro, task.name) for task in tasks)]:
+    for root in roots:
         queue: deque[tuple[object, str]] = deque([root])
         while queue:
             current, holder = queue.popleft()

@@ -128,11 +128,8 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Whether a member consumes for a registered service, and sends the events to its webhooks."""
     only_reserves: bool = False
     """Whether to create or check the group without joining it."""
-    may_replace: bool = False
-    """Whether a new group may take the place of an abandoned one, if there is no other room.
-
-    This is false only in the logs of 0.6, whose joins must be replayed as they were decided.
-    """
+    records_use: bool = False
+    """Whether to record when the group was used, and by which service. The joins of 0.6 didn't."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -73,7 +73,7 @@ from microos.raft.state_machine import RoutineEntry, TypedStateMachine
 NUMBER = 4
 
 ABANDONED_AFTER = 7 * 86_400 * 1_000_000
-"""Microseconds of log time, which stands still while the cluster is off. Kafka waits as long."""
+"""Microseconds of log time, which stands still while the nodes are stopped. Kafka waits as long."""
 
 _UNTIL_ACKNOWLEDGED = 1 << 32
 """An `Intervention.attempts` that no event can exceed."""
@@ -102,6 +102,7 @@ class _ConsumerState(msgspec.Struct, array_like=True):
     """The sequence number of the consumer's last offset commit."""
     is_stopping: bool = False
     fitness: ConsumerFitness = ConsumerFitness()
+    service: str = ""
 
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
@@ -165,6 +166,9 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     def staying(self) -> list[ConsumerId]:
         """Return the consumers that aren't stopping."""
         return [consumer for consumer, state in self.consumers if not state.is_stopping]
+
+    def has_consumer_of(self, service: str) -> bool:
+        return any(state.service == service for _, state in self.consumers)
 
     def preferred(self) -> dict[ConsumerId, Standing]:
         """Return the consumers that share the partitions, in the order in which they joined."""
@@ -252,7 +256,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     def _join(
         self, consumer: ConsumerId, body: JoinGroup, stamp: CommandStamp, events: list[object]
     ) -> GroupCommandApplied:
-        if body.may_replace and self._timed_since is None:
+        if body.records_use and self._timed_since is None:
             self._timed_since = stamp.time
         if body.is_forwarding:
             self._check_wildcards(body)
@@ -274,7 +278,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if not body.only_reserves:
             state = group.consumer(consumer)
             if state is None:  # A consumer may repeat its command.
-                state = _ConsumerState(body.node)
+                state = _ConsumerState(body.node, service=body.service if body.records_use else "")
                 group.consumers.append((consumer, state))
             state.fitness = body.fitness
             group.patterns = body.patterns

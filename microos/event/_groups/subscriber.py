@@ -351,8 +351,8 @@ class GroupConsumer:
         # have stopped, and a rollout only stops those once the new ones are ready. The service's
         # events are being handled meanwhile, as they are if its group has too many consumers.
         group = self._context.state_machine.groups.get(self.declared.group)
-        is_own_group = group is not None and group.service == self._service
-        if is_own_group and not isinstance(error, UnauthorizedError):
+        is_covered = group is not None and group.has_consumer_of(self._service)
+        if is_covered and not isinstance(error, UnauthorizedError):
             self._mark_joined()
         else:
             self._set_refusal(str(error))
@@ -517,7 +517,7 @@ class GroupConsumer:
             time=self._clock.wall(),
             fitness=self._fitness(),
             is_forwarding=self.is_forwarding,
-            may_replace=True,
+            records_use=True,
         )
 
     async def _log_backlog(self, after: int, end: int) -> None:

@@ -21,9 +21,9 @@ import pytest
 
 import microos
 from microos import RejectedError, Service
-from microos._base.backoff import Backoff
 from tests.support.app import PATIENCE, App
 from tests.support.current_node import forget_open_nodes
+from tests.support.tuning import restart_leader_tasks_quickly
 
 Start = Callable[[], Awaitable[object]]
 """Makes a function run, unless that happens by itself."""
@@ -117,7 +117,7 @@ def without_collector(
 ) -> Iterator[None]:
     # pytest would keep every log record, and with it the exception.
     monkeypatch.setattr(type(caplog.handler), "emit", lambda *_: None)
-    monkeypatch.setattr("microos.sync._leader_task.RESTART_BACKOFF", Backoff(0.1, 0.1))
+    restart_leader_tasks_quickly(monkeypatch)
     documents.clear()
     gc.disable()
     yield

@@ -76,10 +76,10 @@ UNFINISHED |= {"running event", "blocked event", "delayed event"}
 
 @pytest.mark.guarantee("what-survives-what", "Restored work")
 @pytest.mark.parametrize("disaster", ["none", "restart", "lost disks"])
-def test_work_that_was_under_way_finishes_and_new_work_does_too(disaster: str) -> None:
+def test_work_that_was_under_way_finishes_and_new_work_does_too(disaster: str, seed: int) -> None:
     app = Application()
 
-    @testing.cluster(4, app.service, schedules=True)
+    @testing.cluster(4, app.service, seed=seed, schedules=True)
     async def scenario(nodes: testing.Cluster) -> None:
         await nodes.leave(WORKER)
         await nodes.open(WORKER, client=True)
@@ -112,7 +112,7 @@ def test_work_that_was_under_way_finishes_and_new_work_does_too(disaster: str) -
 
 
 @pytest.mark.parametrize("reader", [0, 1, WORKER])
-def test_readers_that_were_open_during_a_restore_see_new_data(reader: int) -> None:
+def test_readers_that_were_open_during_a_restore_see_new_data(reader: int, seed: int) -> None:
     latest: dict[str, Any] = {}
 
     async def follow(name: str, items: AsyncIterator[Any]) -> None:
@@ -125,7 +125,7 @@ def test_readers_that_were_open_during_a_restore_see_new_data(reader: int) -> No
         await node.kv.bucket("prices", int).put("book", value)
         await node.events.topic("order.placed", int).publish(value)
 
-    @testing.cluster(4)
+    @testing.cluster(4, seed=seed)
     async def scenario(nodes: testing.Cluster) -> None:
         await nodes.leave(WORKER)
         await nodes.open(WORKER, client=True)
@@ -154,10 +154,10 @@ def test_readers_that_were_open_during_a_restore_see_new_data(reader: int) -> No
     scenario()
 
 
-def test_a_backup_says_what_it_leaves_out() -> None:
+def test_a_backup_says_what_it_leaves_out(seed: int) -> None:
     settings = microos.Settings.local(raft={"voters": 1, "learners": 1})
 
-    @testing.cluster(3, settings=settings)
+    @testing.cluster(3, seed=seed, settings=settings)
     async def scenario(nodes: testing.Cluster) -> None:
         voter = nodes.leader()
         observer = next(number for number in range(3) if nodes.followed(number) is not None)
@@ -167,8 +167,8 @@ def test_a_backup_says_what_it_leaves_out() -> None:
         *_, complete = await nodes.ask(voter, "backup", events=True)
         *_, observed = await nodes.ask(observer, "backup", stale=True)
 
-        assert complete == ["in-memory buckets and locks"]
-        assert [each.partition(";")[0] for each in observed[1:]] == [
+        assert complete["omissions"] == ["in-memory buckets and locks"]
+        assert [each.partition(";")[0] for each in observed["omissions"][1:]] == [
             "events, dead letters and consumer offsets",
             "tasks, schedules and delayed events",
             "the durable buckets stock",

@@ -9,19 +9,30 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from microos._base import limits
+from microos._base.backoff import Backoff
 from microos.settings import Settings
 from microos.settings._settings import tune
 
 if TYPE_CHECKING:
     import pytest
 
-__all__ = ["patient_preset", "set_limits", "tune", "tuned_environment"]
+__all__ = [
+    "patient_preset",
+    "restart_leader_tasks_quickly",
+    "set_limits",
+    "tune",
+    "tuned_environment",
+]
 
 
 def set_limits(monkeypatch: pytest.MonkeyPatch, **values: int) -> None:
     """Change built-in limits until the test ends, so that a small workload reaches them."""
     for name, value in values.items():
         monkeypatch.setattr(limits, name, value)
+
+
+def restart_leader_tasks_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos.sync._leader_task.RESTART_BACKOFF", Backoff(0.1, 0.1))
 
 
 def tuned_environment(values: Mapping[str, Any]) -> dict[str, str]:

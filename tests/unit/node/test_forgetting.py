@@ -1,8 +1,8 @@
 """Days after things have come and gone, only the containers that are listed here remember them.
 
-Every name that the churn invents contains a marker, and the IDs of departed nodes count as markers
-too. The test finds each string that still has one, and names the attribute that holds it. There is
-no threshold in bytes, so a single entry that is never removed fails it.
+Every name that the churn invents contains a marker, and the IDs of departed nodes and their
+sessions count as markers too. The test finds each value that still has one, and names the attribute
+that holds it. There is no threshold in bytes, so a single entry that is never removed fails it.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import pytest
 
 import microos
 from microos import log, testing
+from microos._node.internals import features_of
 from microos.auth import acting_as
 from tests.support import heap
 
@@ -47,6 +48,7 @@ BOUNDED = {
     "SpanRecorder.open_block": "BLOCK_SIZE",
     "TtlClock.offsets": "READINGS_MAX",
     "WriteShedder._shedder_of": "KINDS_MAX",
+    "microos._base.reading._unused_buffers": "UNUSED_MAX",
     "_RetentionBucket._retained_at": "TRACES_WAITING",
 }
 """The attributes that may remember, each with its bound. A limit that only fills isn't one."""
@@ -75,6 +77,8 @@ UNTIL_NEXT_USE = {
     "microos.task._reporter.OutcomeReporter.run",
 }
 """The attributes and tasks that keep their latest value, or are pruned whenever they grow."""
+
+Ids = set[str | int]
 
 MARKER = "zq9"
 DAY = 86_400.0
@@ -173,15 +177,23 @@ async def use_everything(node: microos.Node, name: str, user: str) -> None:
     await node.config.delete(name)
 
 
-async def come_and_go(nodes: testing.Cluster, name: str, number: int) -> str:
-    """Run a process with names of its own, end it in one of four ways, and return its node ID."""
+def ids_of(node: microos.Node) -> Ids:
+    """Return the IDs of a node, of its process and of its sessions."""
+    kernel = features_of(node).kernel
+    assert kernel.log.group is not None
+    sessions = kernel.log.group.state_machines.sessions()
+    own_sessions = [session for session, info in sessions.items() if info.node_id == node.id]
+    return {node.id, kernel.local.boot, *own_sessions}
+
+
+async def come_and_go(nodes: testing.Cluster, name: str, number: int) -> Ids:
+    """Run a process with names of its own, end it in one of four ways, and return its IDs."""
     is_client, crashes = number % 2 == 0, number % 4 >= 2
     operator = nodes[0]
     nodes.erase_disk(COMING_AND_GOING)
     nodes.deploy(COMING_AND_GOING, *release(name))
     await nodes.open(COMING_AND_GOING, name=name, client=is_client)
     await nodes.ready()
-    node_id = nodes[COMING_AND_GOING].id
 
     secret = await operator.auth.accounts.create(name, scopes=[name])
     rule = await operator.auth.policy.allow(f"{name}.*", scope=name)
@@ -196,6 +208,7 @@ async def come_and_go(nodes: testing.Cluster, name: str, number: int) -> str:
     await operator.routes.split("shop", {})
     await operator.auth.policy.remove_rule(rule.number)
     await operator.auth.accounts.delete(name)
+    ids = ids_of(nodes[COMING_AND_GOING])
     if crashes:
         nodes.crash(COMING_AND_GOING)
     elif is_client:
@@ -204,7 +217,7 @@ async def come_and_go(nodes: testing.Cluster, name: str, number: int) -> str:
         await nodes.leave(COMING_AND_GOING)
     await nodes.sleep(20.0)
     await operator.events.topic(f"order.{name}", str).publish(name)  # It expires unhandled.
-    return node_id
+    return ids
 
 
 async def delete_what_is_reported(node: microos.Node) -> None:
@@ -222,36 +235,39 @@ async def let_time_pass(nodes: testing.Cluster, seconds: float) -> None:
     await nodes.sleep(seconds + 3.0)
 
 
-def holders(nodes: testing.Cluster, departed: list[str], allowed: Container[str]) -> dict[str, str]:
-    """Return each attribute that holds a marker but isn't allowed to, with an example."""
-    marked = re.compile(f".{{0,40}}({'|'.join([MARKER, *departed])}).{{0,40}}", re.DOTALL)
-    return {
-        holder: match[0]
-        for node in nodes.nodes
-        for text, holder in heap.strings(node, without=allowed)
-        if any(each in text for each in (MARKER, *departed)) and (match := marked.search(text))
-    }
+def holders(nodes: testing.Cluster, departed: Ids, allowed: Container[str]) -> dict[str, object]:
+    """Return whatever holds a marker but isn't allowed to, each with an example."""
+    marked = re.compile("|".join([MARKER, *(each for each in departed if isinstance(each, str))]))
+    found: dict[str, object] = {}
+    for value, holder in heap.leaves(nodes.nodes, without=allowed):
+        if value in departed:
+            found[holder] = value
+        elif isinstance(value, str) and (match := marked.search(value)):
+            found[holder] = value[max(0, match.start() - 40) : match.end() + 40]
+    return found
 
 
-def report(found: dict[str, str]) -> str:
-    return "\n".join(f"{holder} still has {text!r}" for holder, text in sorted(found.items()))
+def report(found: dict[str, object]) -> str:
+    return "\n".join(f"{holder} still has {each!r}" for holder, each in sorted(found.items()))
 
 
-def test_a_cluster_forgets_what_has_come_and_gone() -> None:
+def test_a_cluster_forgets_what_has_come_and_gone(seed: int) -> None:
     settings = microos.Settings.local(
         secret=microos.auth.generate_secret(),
         raft={"voters": 3},
         discovery={"deregister_after": 30.0},  # Time in a pause doesn't count toward this.
     )
 
-    @testing.cluster(5, shop, settings=settings, schedules=True, timeout=50 * DAY)
+    @testing.cluster(5, shop, seed=seed, settings=settings, schedules=True, timeout=50 * DAY)
     async def scenario(nodes: testing.Cluster) -> None:
         for number in (LASTING_CLIENT, COMING_AND_GOING):
             await nodes.leave(number)
         nodes.deploy(LASTING_CLIENT)  # A client that serves nothing takes part in less gossip.
         await nodes.open(LASTING_CLIENT, client=True)
 
-        departed = [await come_and_go(nodes, f"{MARKER}x{number}", number) for number in range(4)]
+        departed: Ids = set()
+        for number in range(4):
+            departed |= await come_and_go(nodes, f"{MARKER}x{number}", number)
         assert len(holders(nodes, departed, BOUNDED)) > 20, "the search is blind"
         await nodes.sleep(60.0)
         await let_time_pass(nodes, 2 * DAY)

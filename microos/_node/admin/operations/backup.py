@@ -19,6 +19,12 @@ if TYPE_CHECKING:
     from microos._node.node import Node
 
 
+class BackupOmissions(Struct):
+    """Follows the last piece of the file."""
+
+    omissions: list[str]
+
+
 @operation(
     "backup",
     scope=ADMIN,
@@ -30,7 +36,7 @@ if TYPE_CHECKING:
 )
 async def backup(
     node: Node, *, events: bool = False, stale: bool = False, timeout: float
-) -> AsyncIterator[bytes | list[str]]:
+) -> AsyncIterator[bytes | BackupOmissions]:
     """Back up the cluster's durable data to a file.
 
     The command writes a consistent snapshot to FILE, containing the config and its history, the
@@ -52,7 +58,7 @@ async def backup(
         data = await node.backup(events=events, stale=stale, timeout=timeout)
     for start in range(0, len(data), limits.MIB):
         yield data[start : start + limits.MIB]
-    yield _omissions(node, has_events=events)
+    yield BackupOmissions(_omissions(node, has_events=events))
 
 
 def _omissions(node: Node, *, has_events: bool) -> list[str]:

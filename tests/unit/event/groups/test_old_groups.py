@@ -111,11 +111,18 @@ def test_a_refused_process_does_not_serve_and_downtime_abandons_no_group(
 def test_only_a_services_own_next_release_may_wait_for_other_topics(
     service: str, is_ready: bool
 ) -> None:
+    creator = Group("mailer")
+    creator.service_name = "other"
     old = Group("mailer", 0)
     new = Group("mailer", topics="order.paid")
     new.service_name = service
 
     async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await come_and_go(cluster, creator)
+        await cluster.stop(0)
+        cluster.deploy(0, old.service(0))
+        cluster.restart(0)
         await joined(cluster, old)
         cluster.deploy(CLIENT, new.service(CLIENT))
         await cluster.open(CLIENT, client=True)
@@ -123,7 +130,7 @@ def test_only_a_services_own_next_release_may_wait_for_other_topics(
 
         assert (await health(cluster) == ("", "")) is is_ready
 
-    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS, services=members(old))
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
 
 def test_a_missing_quorum_is_no_refusal() -> None:
@@ -159,8 +166,8 @@ def test_the_groups_of_an_earlier_release_get_a_full_week(monkeypatch: pytest.Mo
     for day in (100, 106):
         groups.restore(groups.snapshot())
         with pytest.raises(LimitError):
-            apply(day, JoinGroup("new", 1, 0, may_replace=True))
-    assert apply(107, JoinGroup("new", 1, 0, may_replace=True)).replaced == "old"
+            apply(day, JoinGroup("new", 1, 0, records_use=True))
+    assert apply(107, JoinGroup("new", 1, 0, records_use=True)).replaced == "old"
 
 
 def test_a_group_that_an_earlier_restore_has_left_stuck_recovers(

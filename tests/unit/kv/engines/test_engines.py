@@ -159,7 +159,7 @@ async def test_a_write_that_times_out_in_the_queue_is_never_sent(
 
 async def test_a_backup_says_that_it_lacks_the_buckets_on_an_engine(redis_url: str) -> None:
     async with opened({"backends": {"carts": private(redis_url)}}) as node:
-        omissions = await admin(node, "backup", events=True)
+        omissions = (await admin(node, "backup", events=True)).omissions
 
     assert omissions[1].startswith("the buckets on redis://")
     assert "kv.backends['carts']" in omissions[1]
