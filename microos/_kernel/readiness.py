@@ -70,6 +70,20 @@ class NodeReadiness:
         raft = self._local.settings.raft
         self.quorum_patience = NETWORK_EXPECTED_WITHIN + raft.election_timeout_max
         """Seconds for which a restarted member looks for a quorum, before it uses its own copy."""
+
+        # The member that we depend on may start after we do, as a worker's agent can. Without a
+        # quorum, it offers its copy one `quorum_patience` later. We allow as much again for its
+        # start and for fetching the copy.
+        self._open_patience = 2 * self.quorum_patience
+        """Seconds for which `open` waits for a state that is known to exist."""
+
+        # A member that keeps crashing is always starting, so its clients must take its copy at some
+        # point. They hold out for longer than `open` does, because the two mistakes differ. If
+        # `open` returns too early, requests fail with a reason and the hooks run late. If we take a
+        # stale copy too early, the hooks run with an old config, and never run again.
+        self.starting_member_patience = 3 * self.quorum_patience
+        """Seconds for which a client refuses the copy of a member that still looks for a quorum."""
+
         self._stop_waiting_at = inf
         """The deadline that all calls of `wait_for_available_state` share."""
         self.has_data = trio.Event()
@@ -132,9 +146,7 @@ class NodeReadiness:
         """
         if self.has_state.is_set() or not (self.has_own_copy or self._members.with_log()):
             return
-        self._stop_waiting_at = min(
-            self._stop_waiting_at, self._clock.now() + 2 * self.quorum_patience
-        )
+        self._stop_waiting_at = min(self._stop_waiting_at, self._clock.now() + self._open_patience)
         with self._clock.timeout_at(self._stop_waiting_at):
             await self.has_state.wait()
 

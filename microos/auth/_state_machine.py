@@ -156,8 +156,11 @@ class AuthStateMachine(TypedStateMachine[AuthCommand | ExpireCredentials, AuthRe
         self.revoked = dict(state.revoked)
         """Maps revoked token and login IDs to the log time at which they expire, oldest first."""
 
+        # Credentials expire by log time, because downtime that a wrong wall clock has invented
+        # must not end a revocation early. This clock only tells `RetentionTimer` when to send
+        # `ExpireCredentials`. Doing without it would take a second kind of timer, with its own
+        # estimate of log time, and its own handling of elections and failed commits.
         self.clock = state.clock
-        """Only tells the leader when to send `ExpireCredentials`."""
 
         self.audit = AuditTrail(limits.ACCOUNT_CHANGES, state.audit)
         self.login_audit = AuditTrail(limits.ACCOUNT_CHANGES, state.login_audit)

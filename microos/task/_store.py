@@ -33,7 +33,14 @@ from microos.errors import (
     UncertainError,
 )
 from microos.router._imports import ImportRule
-from microos.task._commands import EnqueueTask, TaskBatch, TaskOperation, TaskVerdicts, Verdict
+from microos.task._commands import (
+    EnqueueTask,
+    ExpireTasks,
+    TaskBatch,
+    TaskOperation,
+    TaskVerdicts,
+    Verdict,
+)
 from microos.task._entry import TasksChanged
 from microos.task._record import (
     WAITING,
@@ -107,7 +114,7 @@ class TaskStore:
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
         """When the state machine last changed, from which `uptime` extrapolates."""
-        self.retention: RetentionTimer | None = None
+        self._retention: RetentionTimer | None = None
         """Removes old results. Clients have none."""
         self._watchers: dict[Hashable, dict[trio.Event, None]] = {}
         """The waiting long polls, by the task key or worker session that they are waiting for."""
@@ -134,6 +141,7 @@ class TaskStore:
 
         # A client keeps no copy of the state, and sends its lookups to a member instead.
         if not kernel.settings.client:
+            self._retention = RetentionTimer(kernel, self.state_machine, ExpireTasks)
             kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
             kernel.shutdown.add_handover("tasks", self._tasks_at_risk)
 
@@ -351,13 +359,13 @@ class TaskStore:
                     del self._watchers[subject]
 
     async def _wait_until_removed(self, lookup: TaskLookup, deadline: float) -> None:
-        if self.retention is not None:
-            await self.retention.wait_until_removed()
+        if self._retention is not None:
+            await self._retention.wait_until_removed()
 
     def _on_event(self, event: object) -> None:
         self._changed_at = self._clock.now()
-        if self.retention is not None:
-            self.retention.applied()
+        if self._retention is not None:
+            self._retention.applied()
         subjects: Iterable[Hashable] = self._watchers  # A snapshot may have changed anything.
         if isinstance(event, TasksChanged):
             subjects = (*event.finished, *event.workers)

@@ -2,8 +2,8 @@
 
 The state machine has neither a clock nor a failure detector. The leader sends it `AdvanceTasks`
 when a task becomes due, expires or is up for review, when a rate limit or a backoff allows the next
-start, when a schedule is a day overdue, and when gossip changes its mind about a worker. It sends
-`ExpireTasks` when a result has been kept long enough. An idle queue causes no commands.
+start, when a schedule is a day overdue, and when gossip changes its mind about a worker. An idle
+queue causes no commands. Old results are removed by the `RetentionTimer` in `_store.py`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,10 @@ from microos._base.backoff import Backoff
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.types import BootId, NodeId, SessionId
-from microos._kernel.consensus.retention import RetentionTimer
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
 from microos.raft.diagnostics import BecameLeader
-from microos.task._commands import AdvanceTasks, ExpireTasks, TaskLimits
+from microos.task._commands import AdvanceTasks, TaskLimits
 from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore, no_worker_message
 from microos.task._table import first_time
@@ -100,7 +99,6 @@ class TaskTimer:
         self._kernel.telemetry.subscribe(BecameLeader, self._on_elected)
         self._kernel.members.on_change(self._on_members_changed)
         self._kernel.tasks.on_start(self._run)
-        self._store.retention = RetentionTimer(self._kernel, self._state_machine, ExpireTasks)
 
     def _on_elected(self, event: BecameLeader) -> None:
         self._is_new_leader = True

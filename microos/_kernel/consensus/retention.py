@@ -9,6 +9,21 @@ month later. Each new leader measures that *downtime*. If it was running meanwhi
 monotonic clock. Only after a restart of the whole cluster, or a restore, does it compare its wall
 clock with the last reading, so a wall clock that steps in a running cluster removes nothing.
 
+Here is one node's view, with its wall and monotonic clocks first. It has always proved to be up to
+date a second before it applies a command, so `_offset_max` is one more than `_offset`.
+
+                                 wall  now   time  elapsed  wall_offset  _offset  _offset_max
+    1. a reading                 5000   10    100      100         4900       90           91
+    2. a leader's last write     5020   30    120      120         4900       90           91
+    3. we are elected; a write   5050   60    120      120         4900       90           91
+    4. our reading               5050   60    120      150         4900       90           91
+    5. the wall clock steps      6060   70    130      160         5900       90           91
+    6. all nodes have restarted  6560    3    130      660         5900      657          658
+
+In 4, `elapsed` becomes `wall - wall_offset`, but at least `now + _offset` and at most
+`now + _offset_max`. The reading in 5 only moves `wall_offset`. In 6, the monotonic clock has
+started anew, so nothing limits `wall - wall_offset`.
+
 Durable keys have a stricter clock (`kv/_durable/ttl_clock.py`), which turns writes away until the
 downtime is known. Here writes go on, and the downtime only ages the records that precede it.
 """
@@ -101,14 +116,14 @@ class RetentionClock(msgspec.Struct, array_like=True):
         return self.time + self.downtime
 
     @property
-    def is_running(self) -> bool:
+    def knows_downtime(self) -> bool:
         """Whether the downtime before the last command is known."""
         return self.term == self.read_in
 
     def advance(self, stamp: CommandStamp) -> None:
         """Move on to the command that is being applied."""
         if (stamp.epoch, stamp.term) != self.term:
-            if self.is_running:
+            if self.knows_downtime:
                 self.stopped_at = self.time + TERM_GAP / 2
             self.time += TERM_GAP
         epoch, _ = self.term
@@ -121,7 +136,7 @@ class RetentionClock(msgspec.Struct, array_like=True):
         """Take a reading into account, unless an election has delayed it."""
         if reading.term != self.term:
             return
-        if not self.is_running:
+        if not self.knows_downtime:
             elapsed = reading.estimate
             is_restored = self.read_in[0] != self.term[0]
             if elapsed is None or is_restored:
@@ -204,7 +219,7 @@ class RetentionTimer:
     def _update_offsets(self, clock: RetentionClock) -> None:
         # A new leader's reading may not be the first command of its term. Those before it lack the
         # downtime, and mustn't make us forget how much time has really passed.
-        if clock.is_running:
+        if clock.knows_downtime:
             self._offset = self._offset_max = -inf
         self._offset = max(self._offset, clock.elapsed - self._clock.now())
 
@@ -290,7 +305,8 @@ class RetentionTimer:
         wall = self._clock.wall()
         clock = self._state_machine.clock
         estimate = None
-        if clock is not None and self._first_term not in (None, term[1]):
+        has_seen_earlier_leader = self._first_term not in (None, term[1])
+        if clock is not None and has_seen_earlier_leader:
             # The wall clock only chooses among the times that the monotonic clock allows.
             by_wall = min(wall - clock.wall_offset, now + self._offset_max)
             estimate = clamp_time(max(by_wall, now + self._offset))

@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from microos._base.callbacks import do_nothing
+from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
@@ -93,8 +94,7 @@ class RaftRole:
 
     async def _fetch_last_known(self, group: ClientGroup) -> None:
         """Start from a member's last known copy, if no member can confirm its state."""
-        # A member that keeps crashing is always starting, so we don't wait for it forever.
-        trust_starting_at = self._clock.now() + 3 * self._readiness.quorum_patience
+        trust_starting_at = self._clock.now() + self._readiness.starting_member_patience
         while True:
             await self._clock.sleep_until(self._clock.now() + ASK_INTERVAL)
             if self._readiness.has_state.is_set():
@@ -151,6 +151,8 @@ class RaftRole:
         with self._clock.timeout_at(self._clock.now() + timeout):
             while not gossip.core.has_received_table:
                 await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
+        if not gossip.core.has_received_table:
+            self._warn_of_missing("member table", sources[:1])
 
     async def _reach_former_members(self) -> list[NodeId]:
         """Dial some peers of our previous run, and return those that respond.
@@ -187,6 +189,13 @@ class RaftRole:
             if still_missing != awaited:
                 give_up_at = self._clock.now() + timeout
             awaited = still_missing
+        if awaited:
+            self._warn_of_missing("service records", sorted(awaited))
+
+    def _warn_of_missing(self, missing: str, members: list[NodeId]) -> None:
+        # One slow member mustn't keep this node from starting, and gossip fills the gap later.
+        emit = self._telemetry.emit
+        log_event(emit, "warning", "node.catalog_incomplete", missing=missing, members=members)
 
     def _members_changed(self) -> None:
         if self._log.group is not None:

@@ -312,9 +312,9 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
     ) -> Result:
         """Apply one command. Cost: O(events published), plus O(chunk size) to close a chunk."""
         if self.clock is not None:
-            was_running = self.clock.is_running
+            knew_downtime = self.clock.knows_downtime
             self.clock.advance(stamp)
-            if was_running and not self.clock.is_running:
+            if knew_downtime and not self.clock.knows_downtime:
                 self._before_downtime = (self.last, self._appended_at)
         try:
             match command:

@@ -8,6 +8,7 @@ import pytest
 import microos
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._kernel.membership import directory, driver
+from microos.gossip.core import Gossip
 from microos.gossip.messages import GossipSender, LeftUpdate
 from microos.settings import Settings
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -117,10 +118,35 @@ def test_the_first_call_waits_for_records_that_take_seconds_to_arrive() -> None:
         await cluster[3].wait_ready(60)
         assert len(cluster[3].discovery.instances("stock")) == 3
         assert await cluster[3].call(COUNT) == 1
+        assert not cluster.logged("node.catalog_incomplete")
 
     stock = stock_service([], endpoints=120)
     settings = Settings.wan()  # With less patience, gossip would declare the members dead.
     run_cluster(scenario, 4, first=3, settings=settings, services=lambda n: [stock] * (n < 3))
+
+
+@pytest.mark.parametrize(
+    ("attribute", "value", "missing"),
+    [
+        ("has_received_table", False, "member table"),
+        ("missing_records", frozenset({NodeId("a" * 32)}), "service records"),
+    ],
+)
+def test_a_node_that_gives_up_waiting_for_the_catalog_says_so(
+    monkeypatch: pytest.MonkeyPatch, attribute: str, value: object, missing: str
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        assert not cluster.logged("node.catalog_incomplete")
+        monkeypatch.setattr(Gossip, attribute, value)
+
+        await cluster.open(3, client=True)
+        await cluster[3].wait_ready(30)
+
+        [line] = cluster.logged("node.catalog_incomplete")
+        assert line.fields["missing"] == missing
+
+    run_cluster(scenario, 4, first=3)
 
 
 def test_tombstones_delay_no_news(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,6 +32,7 @@ class Driver:
     def __init__(self, quota: int = limits.MIB) -> None:
         self.state_machine = TaskStateMachine()
         self.time = 0.0
+        self.term = 1
         self.limits = TaskLimits(quota, TTL)
         self.advance()
 
@@ -42,7 +43,7 @@ class Driver:
 
     @property
     def stamp(self) -> CommandStamp:
-        return CommandStamp(1, Index(1), Term(1), int(self.time * 1e6))
+        return CommandStamp(1, Index(1), Term(self.term), int(self.time * 1e6))
 
     def execute(self, command: Command, session: int = 1) -> str:
         verdicts = self.state_machine.execute(command, SessionId(session), self.stamp, []).verdicts

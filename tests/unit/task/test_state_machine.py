@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode, encode_in_order
+from microos._base.codec import Decoder, encode, encode_in_order
+from microos._kernel.consensus.retention import ClockReading
 from microos.discovery._eligibility import Standing
 from microos.event._record import EventRecord
 from microos.task._commands import (
@@ -19,6 +20,7 @@ from microos.task._commands import (
     ChangeTask,
     DelayEvent,
     EnqueueTask,
+    ExpireTasks,
     FinishAttempt,
     FunctionSpec,
     PauseWorker,
@@ -36,6 +38,7 @@ from microos.task._commands import (
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._lifecycle import RELEASES_MAX
 from microos.task._record import TaskReference, event_key, id_of, task_key
+from microos.task._schedules import DAY
 from tests.unit.task.driver import NAME, TTL, Driver
 
 SPEC = ScheduleSpec("* * * * *", "UTC", "allow", 10.0)
@@ -332,6 +335,32 @@ def test_nobody_can_suppress_a_tick_by_taking_its_id(driver: Driver, taken_by: s
     driver.execute(AdvanceSchedule(NAME, 1.0, spec, 2.0, 3.0, run=ScheduledRun("t", b"", b"")))
 
     assert driver[driver.state_machine.schedules.records[NAME].last_run].state == "queued"
+
+
+def test_the_log_of_0_6_forgets_an_overdue_schedule_when_it_is_replayed(driver: Driver) -> None:
+    driver.execute(AdvanceSchedule(NAME, None, SPEC, 1.0, 60.0))
+    # In 0.6, `AdvanceTasks` ended with `suspected`.
+    stored = encode([2, 31 * DAY, driver.limits, []])
+
+    driver.execute(Decoder[AdvanceTasks](AdvanceTasks)(stored))
+
+    # The service came back, and registered its schedule as a new one.
+    assert driver.execute(AdvanceSchedule(NAME, None, SPEC, 31 * DAY, 31 * DAY + 60)) == "done"
+
+
+def test_downtime_does_not_let_an_outbox_enqueue_a_row_again(driver: Driver) -> None:
+    driver.execute(ExpireTasks(ClockReading((1, 1), wall=0.0)))
+    driver.register(1, FunctionSpec(NAME))
+    driver.enqueue("t", receipt="row-1")
+    driver.finish("t")
+
+    driver.term = 2
+    driver.execute(ExpireTasks(ClockReading((1, 2), wall=31 * DAY)))
+
+    assert len(driver.state_machine.tasks) == 0
+    assert driver.enqueue("t", receipt="row-1") == "ignored"
+    driver.advance(TTL)
+    assert driver.enqueue("t", receipt="row-1") == "done"
 
 
 def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:

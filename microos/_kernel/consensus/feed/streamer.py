@@ -162,7 +162,7 @@ class StateStreamer:
         parts: GroupParts,
         log: ReplicatedLog,
         finder: ClusterFinder,
-        has_state: Callable[[], bool] = lambda: True,
+        has_state: Callable[[], bool],
     ) -> None:
         self._has_state = has_state
         self._local = parts.local

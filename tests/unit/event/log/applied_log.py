@@ -6,7 +6,7 @@ import msgspec
 
 from microos._base.codec import encode
 from microos._base.types import Index, SessionId, Term
-from microos.event._log.state_machine import EventStateMachine, PublishEvents, Result, SetRetention
+from microos.event._log.state_machine import Command, EventStateMachine, PublishEvents, Result
 from microos.event._record import EventRecord
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import CommandRejected
@@ -21,11 +21,12 @@ class Log:
         self.state_machine = EventStateMachine()
         self.time = 1
         """Log time in microseconds."""
+        self.term = 1
         self._index = 0
 
-    def apply(self, command: PublishEvents | SetRetention) -> Result | CommandRejected:
+    def apply(self, command: Command) -> Result | CommandRejected:
         self._index += 1
-        stamp = CommandStamp(1, Index(self._index), Term(1), self.time)
+        stamp = CommandStamp(1, Index(self._index), Term(self.term), self.time)
         outcome = self.state_machine.apply(SessionId(1), encode(command), stamp)
         self.state_machine.check()
         return EventStateMachine.decode_result(outcome.result)

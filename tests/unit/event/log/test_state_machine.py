@@ -10,13 +10,21 @@ import pytest
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import pack_position
+from microos._kernel.consensus.retention import ClockReading
 from microos.event._log.ids import BLOCK_DURATION, WINDOW, IdWindow, IdWindowSnapshot
-from microos.event._log.state_machine import PublishEvents, PublishResult, SetRetention
+from microos.event._log.state_machine import (
+    ExpireEvents,
+    PublishEvents,
+    PublishResult,
+    SetRetention,
+)
 from microos.raft.state_machine import CommandRejected
 from tests.unit.event.log.applied_log import RECORD, Log
 
 FIRST = pack_position(1, 1)
 """The position of the first event."""
+
+DAY = 86400.0
 
 
 def test_id_can_be_reused_after_ten_idle_minutes() -> None:
@@ -85,3 +93,30 @@ def test_positions_increase_even_if_a_command_has_more_events_than_log_entries()
 
     assert batch == PublishResult((FIRST, FIRST + 1, FIRST + 2))
     assert single == PublishResult((FIRST + 3,))
+
+
+def test_an_event_that_precedes_the_first_reading_after_downtime_outlives_the_old_ones() -> None:
+    log = Log()
+    log.apply(ExpireEvents(ClockReading((1, 1), wall=0.0)))
+    log.publish(topic="old")
+    old = log.state_machine.last
+    log.term = 2
+    log.publish(topic="new")
+
+    log.apply(ExpireEvents(ClockReading((1, 2), wall=31 * DAY)))
+
+    assert log.state_machine.expired == old
+    assert not log.state_machine.closed
+    assert list(log.state_machine.open.topics) == ["new"]
+
+
+def test_a_reading_that_an_election_has_delayed_does_not_hide_the_downtime() -> None:
+    log = Log()
+    log.apply(ExpireEvents(ClockReading((1, 1), wall=0.0)))
+    log.publish()
+    log.term = 2
+
+    log.apply(ExpireEvents(ClockReading((1, 1), wall=1.0)))
+    log.apply(ExpireEvents(ClockReading((1, 2), wall=31 * DAY)))
+
+    assert log.state_machine.expired == log.state_machine.last

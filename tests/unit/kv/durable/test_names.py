@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos.errors import LimitError, RejectedError
+from microos.kv._buckets import Buckets
 from microos.kv._durable.state_machine import DurableNames, ReleaseDurableBuckets
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -35,6 +36,29 @@ def test_empty_durable_buckets_make_room_for_new_ones(monkeypatch: pytest.Monkey
             await kv.bucket("one-too-many", int, durable=True).put("key", 4)
 
     run_cluster(scenario, 3)
+
+
+def test_a_bucket_that_has_moved_to_an_engine_keeps_its_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("microos._base.limits.KV_DURABLE_BUCKETS_MAX", 2)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        kv = cluster[0].kv
+        for name in ("moved", "empty"):
+            bucket = kv.bucket(name, int, durable=True)
+            await bucket.put("key", 1)
+            await bucket.delete("key")
+
+        with monkeypatch.context() as patch:  # The simulator has no engines.
+            patch.setattr(Buckets, "is_external", lambda _, name: name == "moved")
+            await kv.bucket("new", int, durable=True).put("key", 1)
+
+        assert kv.is_durable("moved")
+        assert not kv.is_durable("empty")
+
+    run_cluster(scenario, 1)
 
 
 def test_a_bucket_whose_write_has_crossed_the_release_gets_its_name_back() -> None:

@@ -37,7 +37,7 @@ def test_a_member_needs_a_majority_to_declare_a_history_replaced() -> None:
 def test_a_follower_receives_nothing_of_a_members_only_state_machine() -> None:
     parts = MagicMock()
     parts.state_machines.members_only = {ConfigStateMachine.number: None}
-    streamer = StateStreamer(parts, MagicMock(), MagicMock())
+    streamer = StateStreamer(parts, MagicMock(), MagicMock(), has_state=lambda: True)
     config = ConfigStateMachine()
     put = PutDocument("default", "confidential", encode(1))
     config.execute(put, SessionId(1), MagicMock(epoch=1, index=1), [])
@@ -54,7 +54,7 @@ def test_a_follower_receives_nothing_of_a_members_only_state_machine() -> None:
 
 async def test_a_member_limits_its_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "STATE_STREAMS_MAX", 1)
-    streamer = StateStreamer(MagicMock(), MagicMock(), MagicMock())
+    streamer = StateStreamer(MagicMock(), MagicMock(), MagicMock(), has_state=lambda: True)
 
     with streamer._open_stream(), pytest.raises(OverloadedError, match="try another member"):
         streamer._open_stream()
