@@ -351,26 +351,25 @@ class TaskTable:
     def next_removal(self, clock: RetentionClock | None) -> float:
         """Return when `result_ttl` next ends for a task, on the state machine's uptime."""
         ttl = self.state.limits.result_ttl
-        oldest = min(
-            first_time(self._finished.completed),
-            first_time(self._finished.failed),
-            self._own_ids.oldest_time,
-        )
+        oldest = min(first_time(self._finished.completed), first_time(self._finished.failed))
         due = oldest + ttl if clock is None else clock.when_aged(oldest, ttl)
-        return min(due, self._generated_ids.oldest_time + ttl)
+        return min(due, self._own_ids.oldest_time + ttl, self._generated_ids.oldest_time + ttl)
 
     def remove_outdated(self, now: float, clock: RetentionClock | None) -> None:
         """Forget the tasks that finished more than `result_ttl` ago."""
         ttl = self.state.limits.result_ttl
         cutoff = now - ttl if clock is None else clock.cutoff(ttl)
+        # Downtime counts for a result, but not for its ID. A task or an outbox's relay that was
+        # stopped on Friday repeats its last `enqueue` on Monday, which must still be a duplicate.
         for index in (self._finished.completed, self._finished.failed):
-            for key in keys_until(index, cutoff, REMOVALS_MAX):
+            for key in keys_until(index, now - ttl, REMOVALS_MAX):
                 self.remove(key)
-        # Downtime doesn't count for the generated IDs, which include the receipts for an outbox's
-        # rows. A relay that stopped before it had deleted a row would enqueue that task again.
-        for ids, until in ((self._own_ids, cutoff), (self._generated_ids, now - ttl)):
+            if first_time(index) > now - ttl:
+                for key in keys_until(index, cutoff, REMOVALS_MAX):
+                    self.remember(key, self[key], now)
+        for ids in (self._own_ids, self._generated_ids):
             for _ in range(REMOVALS_MAX):
-                if ids.oldest_time > until:
+                if ids.oldest_time > now - ttl:
                     break
                 ids.remove_oldest()
 

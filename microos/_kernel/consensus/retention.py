@@ -5,9 +5,13 @@
                     been elected, and when its wall clock steps. An empty store causes no commands.
 
 Log time stands still from the last entry of one leader to the election of the next, which may be a
-month later. Each new leader measures that *downtime*. If it was running meanwhile, it uses its
-monotonic clock. Only after a restart of the whole cluster, or a restore, does it compare its wall
-clock with the last reading, so a wall clock that steps in a running cluster removes nothing.
+month later. Each new leader measures that *downtime*. If it was following meanwhile, it uses its
+monotonic clock, so a wall clock that steps in a running cluster removes nothing. Otherwise it
+compares the wall clock with the last reading. One machine may be days off, so it asks all voters
+for the time, and only counts what a majority confirms.
+
+The age of a backup isn't downtime. Whoever restores Friday's backup on Monday wants the events in
+it, and has had no chance to lengthen their retention.
 
 Here is one node's view, with its wall and monotonic clocks first. It has always proved to be up to
 date a second before it applies a command, so `_offset_max` is one more than `_offset`.
@@ -38,11 +42,13 @@ import trio
 
 from microos._base.backoff import Backoff
 from microos._base.clock import next_second
-from microos._base.codec import encode
+from microos._base.codec import Decoder, encode
 from microos._base.telemetry.span_recorder import INTERNAL
-from microos.errors import MicroosError
+from microos._base.types import NodeId
+from microos.errors import MicroosError, NoQuorumError
 from microos.raft.diagnostics import LeaderChanged
 from microos.raft.entry import CommandStamp
+from microos.raft.quorum import majority
 
 if TYPE_CHECKING:
     from microos._kernel.kernel import Kernel
@@ -67,6 +73,12 @@ POLL_INTERVAL = 10.0
 WAIT_MAX = 1.0
 """Seconds for which reads, and a stopping leader, wait for a reading to be committed."""
 
+WALL_CLOCK = "microos.wall_clock"
+"""The endpoint that returns a member's Unix time."""
+
+COMPARE_TIMEOUT = 0.5
+"""Seconds to wait for the other voters' wall clocks, on a local network."""
+
 COMMIT_TIMEOUT = 5.0
 
 RETRY_BACKOFF = Backoff(0.02, 5.0)
@@ -74,15 +86,19 @@ RETRY_BACKOFF = Backoff(0.02, 5.0)
 
 ClockTime = Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX)]
 _EpochTerm = tuple[int, int]
+_decode_time: Decoder[float] = Decoder(ClockTime)
 
 
 class ClockReading(msgspec.Struct, frozen=True, array_like=True):
-    """What the leader's clocks show."""
+    """What the clocks show."""
 
     term: _EpochTerm
     wall: ClockTime
+    """The latest time that a majority of the voters' wall clocks have reached."""
     estimate: ClockTime | None = None
-    """`RetentionClock.elapsed`, or None if the leader has started since the previous term."""
+    """`RetentionClock.elapsed`, or None if the leader hasn't followed an earlier term."""
+    doubt: ClockTime = 0.0
+    """How much later than `wall` it may be, because the voters that have responded disagree."""
 
 
 class RetentionClock(msgspec.Struct, array_like=True):
@@ -136,15 +152,15 @@ class RetentionClock(msgspec.Struct, array_like=True):
         """Take a reading into account, unless an election has delayed it."""
         if reading.term != self.term:
             return
-        if not self.knows_downtime:
+        is_restored = self.read_in[0] != self.term[0]
+        if not self.knows_downtime and not is_restored:
             elapsed = reading.estimate
-            is_restored = self.read_in[0] != self.term[0]
-            if elapsed is None or is_restored:
+            if elapsed is None:
                 elapsed = reading.wall - self.wall_offset
             if elapsed > self.elapsed:  # A wall clock that has gone back brings nothing back.
                 self._add_downtime(elapsed - self.elapsed)
         self.read_in = self.term
-        self.wall_offset = reading.wall - self.elapsed
+        self.wall_offset = reading.wall + reading.doubt - self.elapsed
 
     def _add_downtime(self, seconds: float) -> None:
         self.downtime += seconds
@@ -196,8 +212,12 @@ class RetentionTimer:
         """`RetentionClock.elapsed` minus this node's monotonic clock. It may be too low."""
         self._offset_max = -inf
         """The same, if the last command was applied as late as it can have been."""
-        self._first_term: int | None = None
-        """The first term in which this process has seen a leader."""
+        self._has_followed = False
+        """Whether the offsets stem from a command that was news, and that knew the downtime."""
+        self._skew = 0.0
+        """The voters' wall clock minus ours. Like `_doubt`, it was measured in `_compared_in`."""
+        self._doubt = 0.0
+        self._compared_in: _EpochTerm | None = None
         self._sleep_scope = trio.CancelScope()
         self._sleeping_until = -inf
         self._waiting_reads = trio.lowlevel.ParkingLot()
@@ -221,6 +241,9 @@ class RetentionTimer:
         # downtime, and mustn't make us forget how much time has really passed.
         if clock.knows_downtime:
             self._offset = self._offset_max = -inf
+            # Replaying our own log proves nothing about the time, and neither does seeing a leader
+            # that crashes before it has measured the downtime.
+            self._has_followed = self.is_up_to_date and self._kernel.log.has_leader
         self._offset = max(self._offset, clock.elapsed - self._clock.now())
 
         # A command that was committed just before all processes were suspended reaches us a month
@@ -251,8 +274,6 @@ class RetentionTimer:
                 await self._waiting_reads.park()
 
     def _on_leader_changed(self, event: LeaderChanged) -> None:
-        if self._first_term is None and event.leader is not None:
-            self._first_term = event.term
         self._wake_if_sooner()
 
     def _current_term(self) -> _EpochTerm:
@@ -275,10 +296,20 @@ class RetentionTimer:
         clock = self._state_machine.clock
         if clock is None or due_at == inf:
             return due_at
-        now = self._clock.now()
-        if abs(self._clock.wall() - (now + self._offset) - clock.wall_offset) >= WALL_STEP_MIN:
-            return -inf  # The next restart would take this step of the wall clock for downtime.
-        return min(due_at, next_second(now + POLL_INTERVAL))
+        if self._must_compare_clocks():
+            return -inf
+        return min(due_at, next_second(self._clock.now() + POLL_INTERVAL))
+
+    def _must_compare_clocks(self) -> bool:
+        """Return whether the last reading may be off, which a restart would take for downtime.
+
+        It may be a publisher's, whose clock nobody has checked, or ours may have stepped since.
+        """
+        clock = self._state_machine.clock
+        if clock is None or self._compared_in != self._current_term():
+            return True
+        expected = self._clock.now() + self._offset + clock.wall_offset
+        return abs(self._clock.wall() + self._skew + self._doubt - expected) >= WALL_STEP_MIN
 
     def _wake_if_sooner(self) -> None:
         if self._wake_at() < self._sleeping_until:
@@ -301,25 +332,61 @@ class RetentionTimer:
 
     async def _commit_reading(self) -> None:
         term = self._current_term()
+        if self._must_compare_clocks():
+            self._compared_in = None
+            self._skew, self._doubt = await _compare_wall_clocks(self._kernel)
         now = self._clock.now()
-        wall = self._clock.wall()
+        wall = self._clock.wall() + self._skew
         clock = self._state_machine.clock
         estimate = None
-        has_seen_earlier_leader = self._first_term not in (None, term[1])
-        if clock is not None and has_seen_earlier_leader:
+        if clock is not None and self._has_followed:
             # The wall clock only chooses among the times that the monotonic clock allows.
             by_wall = min(wall - clock.wall_offset, now + self._offset_max)
             estimate = clamp_time(max(by_wall, now + self._offset))
-        command = self._command(ClockReading(term, clamp_time(wall), estimate))
+        command = self._command(
+            ClockReading(term, clamp_time(wall), estimate, clamp_time(self._doubt))
+        )
         with self._kernel.telemetry.recorder.span(INTERNAL, "retention"):
             number = self._state_machine.number
             await self._kernel.log.submit(number, encode(command), timeout=COMMIT_TIMEOUT)
+        self._compared_in = term
 
     async def _commit_last_reading(self) -> None:
         if self._wake_at() <= self._clock.now():
             # A node must be able to stop without a quorum.
             with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + WAIT_MAX):
                 await self._commit_reading()
+
+
+async def _compare_wall_clocks(kernel: "Kernel") -> tuple[float, float]:
+    """Return `ClockReading.wall` relative to our own wall clock, and `ClockReading.doubt`.
+
+    Raises:
+        NoQuorumError: If no majority of the voters responds in time.
+    """
+    clock = kernel.runtime.clock
+    voters = kernel.log.configuration.voters
+    deadline = clock.now() + COMPARE_TIMEOUT * kernel.transport.links.timeouts.latency_factor
+    skews = [0.0] if kernel.node_id in voters else []
+
+    async def ask(voter_id: NodeId) -> None:
+        with suppress(MicroosError):
+            reply = await kernel.calls.attempt(voter_id, WALL_CLOCK, b"", deadline)
+            if clock.now() <= deadline:  # Otherwise we were suspended, and the response is old.
+                skews.append(_decode_time(reply.body) - clock.wall())
+
+    async with trio.open_nursery() as nursery:
+        for voter_id in voters:
+            if voter_id != kernel.node_id:
+                nursery.start_soon(ask, voter_id)
+    quorum = majority(len(voters))
+    if len(skews) < quorum:
+        raise NoQuorumError("too few voters have told us the time")
+
+    # If all of three respond, both of these are the median. If only two do, either may be wrong.
+    skews.sort()
+    earliest, latest = skews[-quorum], skews[quorum - 1]
+    return earliest, latest - earliest
 
 
 def clamp_time(seconds: float) -> float:

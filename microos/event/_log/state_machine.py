@@ -345,6 +345,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
 
     def _expire(self, reading: ClockReading, stamp: CommandStamp) -> None:
         """Set the clock, and close the open chunk if it is old, so that it can be removed."""
+        is_after_downtime = self.clock is not None and not self.clock.knows_downtime
         self._record(reading, stamp)
         self._ids.expire(stamp.time)
         if not self._is_open_chunk_old(stamp):
@@ -355,7 +356,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         last_old, appended_at = self._before_downtime
         first, last = self.open.bounds
         newer: list[StoredEvent] = []
-        if first <= last_old < last:
+        newer_appended_at = self._appended_at
+        if is_after_downtime and first <= last_old < last:
             stored_events = list(self.open)
             newer = [each for each in stored_events if each.position > last_old]
             self.open = EventChunk()
@@ -364,7 +366,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 self._add(decode_record(stored.record), stored, appended_at)
         self._close(stamp)
         for stored in newer:
-            self._add(decode_record(stored.record), stored, self._now(stamp))
+            self._add(decode_record(stored.record), stored, newer_appended_at)
 
     def _publish(
         self, command: PublishEvents, stamp: CommandStamp, notifications: list[object]

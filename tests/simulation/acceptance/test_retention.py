@@ -20,7 +20,7 @@ LONG = 90 * DAY
 SLEEP_MAX = 40 * DAY
 """The rest of a longer outage only shows on the wall clocks."""
 
-OUTAGES = ["stop", "crash", "pause", "restore"]
+OUTAGES = ["stop", "crash", "pause"]
 SECRET = "ann@example.com"
 
 
@@ -124,6 +124,83 @@ def test_an_event_that_is_published_as_the_cluster_wakes_is_not_as_old_as_the_ot
     run_cluster(scenario, 3, within=LONG)
 
 
+def test_the_events_of_an_old_backup_have_the_rest_of_their_retention() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].events.topic("reset", str).publish("old")
+        await switch_off(cluster, "stop", 15 * HOUR)
+
+        await switch_off(cluster, "restore", 30 * DAY)
+
+        await cluster.sleep(5.0)
+        assert await values(cluster[0]) == ["old"]
+        await switch_off(cluster, "stop", 15 * HOUR)
+        assert await values(cluster[0]) == []
+
+    run_cluster(scenario, 1, within=LONG)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrong", range(3))
+@pytest.mark.parametrize(("before", "during"), [(-2 * DAY, 0.0), (2 * DAY, 0.0), (0.0, 2 * DAY)])
+def test_one_wrong_wall_clock_is_not_downtime(wrong: int, before: float, during: float) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.shift_wall_clock(wrong, before)
+        await cluster[wrong].events.topic("reset", str).publish("kept")
+        await cluster.sleep(1.0)
+
+        for _ in range(2):
+            for number in range(3):
+                cluster.crash(number)
+            cluster.shift_wall_clock(wrong, during)
+            await cluster.sleep(1.0)
+            for number in range(3):
+                cluster.restart(number)
+            await cluster.ready(60.0)
+            await cluster.sleep(3.0)
+
+        assert await values(cluster[0]) == ["kept"]
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.slow
+def test_downtime_counts_although_the_first_leader_after_it_crashes() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].events.topic("reset", str).publish("old")
+        await cluster.sleep(1.0)
+        for number in range(3):
+            cluster.crash(number)
+        await cluster.sleep(30 * DAY)
+
+        for number in range(3):
+            await cluster.open(number)
+        while not all(node.statistics().leader for node in cluster.nodes):
+            await cluster.sleep(0.0005)
+        cluster.crash(cluster.leader())
+
+        await cluster.sleep(20.0)
+        assert await values(cluster.nodes[0]) == []
+
+    run_cluster(scenario, 3, within=LONG)
+
+
+def test_events_from_both_sides_of_an_earlier_restart_expire_together() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].events.topic("reset", str).publish("first")
+        await switch_off(cluster, "stop", 1.0)
+        await cluster[0].events.topic("reset", str).publish("second")
+
+        await switch_off(cluster, "pause", 30 * DAY)
+
+        assert await values(cluster[0]) == []
+
+    run_cluster(scenario, 1, within=LONG)
+
+
 def test_a_group_is_told_about_the_events_that_expired_during_downtime() -> None:
     service = Service("mailer")
 
@@ -216,6 +293,12 @@ def test_the_ttl_of_a_result_includes_downtime(way: str) -> None:
 
         await switch_off(cluster, way, 15 * HOUR)
         await cluster.sleep(1.0)
+        assert await cluster[0].tasks.search(build) == []
+        if way != "pause":  # Whoever was stopped may now repeat the request.
+            assert not (await cluster[0].tasks.enqueue(build, id="monday")).created
+
+        await switch_off(cluster, "pause", 25 * HOUR)
+        await cluster.sleep(1.0)
         assert (await cluster[0].tasks.enqueue(build, id="monday")).created
 
     run_cluster(scenario, 1, services=lambda _: [service], within=LONG)
@@ -231,7 +314,7 @@ def nightly(runs: list[datetime]) -> Service:
     return service
 
 
-@pytest.mark.parametrize("way", OUTAGES)
+@pytest.mark.parametrize("way", [*OUTAGES, "restore"])
 @pytest.mark.parametrize("days", [1, 31, 365])
 def test_a_missed_tick_is_made_up_once_after_any_downtime(way: str, days: int) -> None:
     runs: list[datetime] = []

@@ -48,7 +48,7 @@ BOUNDED = {
     "SpanRecorder.open_block": "BLOCK_SIZE",
     "TtlClock.offsets": "READINGS_MAX",
     "WriteShedder._shedder_of": "KINDS_MAX",
-    "microos._base.reading._unused_buffers": "UNUSED_MAX",
+    "microos._base.reading._unused_buffers": "one for each concurrent read",
     "_RetentionBucket._retained_at": "TRACES_WAITING",
 }
 """The attributes that may remember, each with its bound. A limit that only fills isn't one."""
