@@ -129,6 +129,7 @@ def test_the_events_of_an_old_backup_have_the_rest_of_their_retention() -> None:
         await cluster.ready()
         await cluster[0].events.topic("reset", str).publish("old")
         await switch_off(cluster, "stop", 15 * HOUR)
+        await cluster.sleep(1.0)
 
         await switch_off(cluster, "restore", 30 * DAY)
 
