@@ -27,7 +27,7 @@ def snapshot(node: Node) -> Counter[str]:
 
 
 def leaves(nodes: Iterable[Node], without: Container[str]) -> Iterator[tuple[str | int, str]]:
-    """Yield each string and integer that the nodes or our modules keep, with its nearest holder.
+    """Yield each string and each integer key that nodes or our modules keep, with its holder.
 
     Args:
         without: The attributes, tasks and module variables not to look into. What they share with
@@ -41,13 +41,17 @@ def leaves(nodes: Iterable[Node], without: Container[str]) -> Iterator[tuple[str
         if name in without
     }
     roots = [(value, holder) for value, holder in roots if holder not in without]
-    for value, holder in _walk(roots, seen=skipped, repeats=(str, bytes, bytearray, int)):
+    for value, holder in _walk(roots, seen=skipped, repeats=(str, bytes, bytearray)):
         if holder in without:
             continue
         if isinstance(value, bytes | bytearray):
             yield value.decode("latin-1"), holder
-        elif isinstance(value, str | int):
+        elif isinstance(value, str):
             yield value, holder
+        elif isinstance(value, dict | set | frozenset):
+            # Elsewhere, an event's position may happen to equal a session's ID.
+            parts = (part for key in value for part in (key if type(key) is tuple else (key,)))
+            yield from ((part, holder) for part in parts if type(part) is int)
 
 
 def _roots_of(node: Node) -> list[tuple[object, str]]:

@@ -34,6 +34,7 @@ BOUNDED = {
     "RaftLog._entries": "raft.trailing_bytes",
     "ServiceCatalog.history": "INSTANCE_CHANGES_MAX",
     # Tables and caches that make room for new entries when they are full.
+    "CoordinatorDeduplicator._outcomes": "KV_OUTCOMES_MAX",
     "CoordinatorDeduplicator._watermarks": "KV_OUTCOMES_MAX",
     "DurableNames.names": "KV_DURABLE_BUCKETS_MAX",
     "EventWriter.check_publishable": "TOPIC_CACHE_SIZE",
@@ -46,6 +47,8 @@ BOUNDED = {
     "Routing._services": "ROUTER_ENDPOINTS",
     "SpanRecorder._blocks": "SPANS_MAX",
     "SpanRecorder.open_block": "BLOCK_SIZE",
+    "TokenCodec._signed": "DECISIONS_MAX",
+    "TransitClock._peers": "PEERS_MAX",
     "TtlClock.offsets": "READINGS_MAX",
     "WriteShedder._shedder_of": "KINDS_MAX",
     "microos._base.reading._unused_buffers": "one for each concurrent read",
@@ -54,7 +57,6 @@ BOUNDED = {
 """The attributes that may remember, each with its bound. A limit that only fills isn't one."""
 
 UNTIL_NEXT_USE = {
-    "CoordinatorDeduplicator._outcomes",
     "DataLossReporter._previous",
     "HealthEvaluator._findings",
     "HealthEvaluator._network_results",
@@ -70,8 +72,6 @@ UNTIL_NEXT_USE = {
     "ReachabilityTester._report",
     "RegistrationTracker._trackers",
     "ReplicatedLog._volatile",
-    "TokenCodec._signed",
-    "TransitClock._peers",
     "_ArchiveWrite.requests",
     "microos._kernel.membership.driver.GossipDriver._save_member_file",
     "microos.task._reporter.OutcomeReporter.run",
@@ -80,7 +80,7 @@ UNTIL_NEXT_USE = {
 
 Ids = set[str | int]
 
-MARKER = "zq9"
+MARKER = "zq9wk7j"
 DAY = 86_400.0
 LASTING_CLIENT = 3
 COMING_AND_GOING = 4
