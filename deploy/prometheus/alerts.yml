@@ -165,8 +165,14 @@ groups:
           description: Run `microos doctor` for the details and the remedy.
           runbook: docs/runbooks/alerts/warning-finding.md
 
+      # Events that expire during downtime do so before the first scrape, so `increase` would miss
+      # them. Compare with the last value instead, for as far back as a cluster keeps its counters.
       - alert: MicroosEventsExpired
-        expr: sum by (job, group) (increase(microos_events_expired_total[10m])) > 0
+        expr: >-
+          sum by (job, group) (
+          microos_events_expired_total > 0
+          unless microos_events_expired_total == last_over_time(microos_events_expired_total[1w] offset 10m)
+          )
         labels:
           severity: critical
         annotations:

@@ -14,7 +14,6 @@ import os
 import re
 import stat
 import time
-from collections import Counter
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -28,8 +27,8 @@ from microos._base import limits
 
 BACKUP_COUNT = 7
 
-EXITED_MAX = 20
-"""The number of exited processes whose files are kept."""
+EXITED_FILES_MAX = 3000
+"""The number of files of exited processes to keep: two days of a job that runs every minute."""
 
 WATCH_INTERVAL = 1.0
 """Seconds between checks for whether another process has moved or deleted the file."""
@@ -90,36 +89,30 @@ class RotatingLogFile(RotatingFileHandler, WatchedFileHandler):
             self._rotate_above = self.maxBytes
 
     def _remove_stale_files(self) -> None:
-        """Delete the files of exited processes, which nobody rotates, if too old or too many."""
+        """Delete the files of exited processes, which nobody rotates, by the limits on backups."""
         stem = self._path.stem
         # Match only the names that we give, because the folder may hold other files too. Without
         # the word "pid", a number could just as well be a date or a port.
         backup = rf"(\.[1-{BACKUP_COUNT}])?"
         own_name = rf"({re.escape(stem)}\.pid\d+{re.escape(self._path.suffix)}){backup}"
-        by_process: dict[str, dict[Path, os.stat_result]] = {}
+        exited: list[tuple[float, int, Path]] = []
         with suppress(OSError):  # We may be allowed to write to the folder, but not to list it.
             for file in self._path.parent.glob(f"{glob.escape(stem)}.pid*"):
-                if match := re.fullmatch(own_name, file.name):
+                match = re.fullmatch(own_name, file.name)
+                if match and not _is_in_use(file.with_name(match[1])):
                     with suppress(OSError):
                         status = file.stat()
-                        by_process.setdefault(match[1], {})[file] = status
+                        exited.append((status.st_mtime, status.st_size, file))
 
-        def last_write(name: str) -> float:
-            return max(status.st_mtime for status in by_process[name].values())
-
+        # Keep the newest files that fit. A small limit on their number would let a frequent cron
+        # job displace the log of last night's crash before anyone has read it.
         cutoff = time.time() - BACKUP_COUNT * self._age_max
-        # Count empty files separately, or silent cron jobs would displace the log of a crash.
-        kept = Counter[bool]()
-        for name in sorted(by_process, key=last_write, reverse=True):
-            if _is_in_use(self._path.with_name(name)):
-                continue  # However long it has been quiet, its process is running.
-            files = by_process[name]
-            is_empty = not any(status.st_size for status in files.values())
-            kept[is_empty] += 1
-            for file, status in files.items():
-                if kept[is_empty] > EXITED_MAX or status.st_mtime < cutoff:
-                    with suppress(OSError):
-                        file.unlink()
+        room = BACKUP_COUNT * self.maxBytes
+        for number, (last_write, size, file) in enumerate(sorted(exited, reverse=True)):
+            room -= size
+            if last_write < cutoff or room < 0 or number >= EXITED_FILES_MAX:
+                with suppress(OSError):
+                    file.unlink()
 
     def open(self) -> None:
         """Open the file if it isn't already open, raising `OSError` on failure."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
@@ -77,6 +78,10 @@ class LagMeter:
         after = self._scan_start(name, group)
         pending = _pending_positions(group, until=after)
         oldest_pending = await self._first_event_from(group, min(pending)) if pending else None
+        if not group.consumers:
+            # Nobody has the expired ones in memory, or is there to take them off the list.
+            first = inf if oldest_pending is None else oldest_pending.position
+            pending = [position for position in pending if position >= first]
         scanned = await self._scan(name, group, after, limit=LAG_MAX - len(pending))
 
         oldest = scanned.oldest if oldest_pending is None else oldest_pending

@@ -185,7 +185,7 @@ class EventFailures:
         self._writer = writer
         self._reads = reads
         self._expired_before = 0
-        """A position below which all dead letters have expired, as of the last check."""
+        """A position below which all events have expired, as of the last check."""
 
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("failed_events", self._collect)
@@ -194,7 +194,7 @@ class EventFailures:
 
     async def _collect(self, timeout: float) -> list[MetricFamily]:
         """Return the cluster's gauges of stuck events and dead letters, by group."""
-        # If this fails, we may merely count some expired dead letters.
+        # If this fails, we may merely count some that have expired.
         with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + timeout):
             await self.first_position()
         groups = self.summarize(self._expired_before)
@@ -216,25 +216,35 @@ class EventFailures:
         ]
 
     async def first_position(self) -> int:
-        """Return a position below which all dead letters have expired."""
-        groups = self._state_machine.failures.values()
-        if any(each.count(self._expired_before) for each in groups):
-            self._expired_before = await self.oldest_position() or self._expired_before
+        """Return a position below which all failing events and dead letters have expired."""
+        first = self._expired_before
+        # As an optimization, search the log only if that may lower a count.
+        if any(
+            self._state_machine.failures[name].count(first)
+            or (not group.consumers and self._failing(name, first))
+            for name, group in self._state_machine.groups.items()
+        ):
+            with suppress_gap():
+                page = await self._store.search(_EVERYTHING, limit=1)
+                if not page.evicted:
+                    # If retention has emptied the log, everything up to its end has expired.
+                    oldest = page.events[0].position if page.events else page.position + 1
+                    self._expired_before = oldest
         return self._expired_before
 
-    async def oldest_position(self) -> int | None:
-        """Return the position of the oldest event: None if there is none, or 0 if it's unknown."""
-        with suppress_gap():
-            page = await self._store.search(_EVERYTHING, limit=1)
-            if not page.evicted:
-                return page.events[0].position if page.events else None
-        return 0
+    def _failing(self, group: str, first: int) -> list[tuple[UnackedEvent, FailedAttempt | None]]:
+        """Return the failing events that a group may yet retry, oldest first."""
+        # A consumer keeps retrying an expired event from memory, and its successor takes it off
+        # the list. But if the group has no consumers, it would be listed forever.
+        has_consumers = bool(self._state_machine.groups[group].consumers)
+        failing = sorted(self._state_machine.failing(group).items())
+        return [each for position, each in failing if has_consumers or position >= first]
 
     def summarize(self, first: int) -> list[GroupInfo]:
         """Return every group, with a lag of 0, given the result of `first_position`."""
         groups = []
         for name, group in sorted(self._state_machine.groups.items()):
-            failing = self._state_machine.failing(name).values()
+            failing = self._failing(name, first)
             info = GroupInfo(
                 name=name,
                 patterns=group.patterns,
@@ -256,7 +266,7 @@ class EventFailures:
         require_str("group", group)
         require_count("limit", limit)
 
-        first = await self.first_position() if is_dead else 0
+        first = await self.first_position()
         patterns = self._require_group(group)
         candidates = self._candidates(group, first, is_dead=is_dead)
         visible: list[_FoundFailure] = []
@@ -290,12 +300,11 @@ class EventFailures:
         if is_dead:
             letters = sorted(self._state_machine.failures[group].unresolved(first))
             return [_FoundFailure(position, topic, is_dead=True) for position, topic in letters]
-        failing = sorted(self._state_machine.failing(group).items())
-        return [_describe_failing(event, error) for _, (event, error) in failing]
+        return [_describe_failing(event, error) for event, error in self._failing(group, first)]
 
     def _failure_at(self, group: str, position: int) -> _FoundFailure | None:
         """Return a group's failing event or dead letter at a position, without reading it."""
-        # `first=0` includes the expired dead letters, which can still be skipped.
+        # `first=0` includes those that have expired, which can still be skipped.
         failing = self._candidates(group, first=0, is_dead=False)
         dead = self._candidates(group, first=0, is_dead=True)
         return next((each for each in failing + dead if each.position == position), None)

@@ -358,8 +358,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             # consumer weren't subscribed to the event's topic.
             raise ConflictError(
                 f"consumer group {body.group!r} is already subscribed to different topics: "
-                f"{', '.join(group.patterns)}; use a different group name or stop the existing "
-                "consumers",
+                f"{', '.join(group.patterns)}; stop its consumers first, or rename the service "
+                "and change its topics in separate releases; a different group name also works, "
+                "but doesn't keep the offsets",
                 reason="exists",
             )
         if len(group.consumers) >= limits.EVENT_CONSUMERS_MAX:

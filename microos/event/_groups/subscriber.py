@@ -59,6 +59,8 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.leases import ShutdownPhase
 from microos.discovery._eligibility import Eligibility, Standing
 from microos.errors import (
+    ConflictError,
+    LimitError,
     MicroosError,
     RejectedError,
     UnauthorizedError,
@@ -158,7 +160,7 @@ class ConsumerContext(NamedTuple):
     publish_dead_letter: Callable[[EventRecord], Awaitable[int]]
     report_expired: Callable[[str, int, str], None]
     report_refusal: Callable[[str, str, str], None]
-    """Takes a service, its handler's name, and why that can't consume, or "" once it can."""
+    """Takes a service, a health check's name, and why a handler is refused, or "" once it isn't."""
 
 
 class LostMembership(NamedTuple):
@@ -318,7 +320,7 @@ class GroupConsumer:
 
     async def run(self) -> None:
         """Maintain this consumer's group membership, rejoining as needed, until `stop`."""
-        rejection = ""
+        reported: tuple[str, bool] | None = None
         self._leases.expect_release(self)
         while not self._stopping.is_reached:
             try:
@@ -329,9 +331,13 @@ class GroupConsumer:
                 if not scope.cancel_called:
                     await self._consume(session)
             except MicroosError as error:
-                if not isinstance(error, UnavailableError) and str(error) != rejection:
-                    rejection = str(error)  # Log each rejection once, not on every retry.
-                    self._report_failure("", rejection)
+                stands_by = self._is_standing_by(error)
+                if not isinstance(error, UnavailableError) and (str(error), stands_by) != reported:
+                    reported = str(error), stands_by  # Log it once, not on every retry.
+                    if stands_by:
+                        self._report_standing_by()
+                    else:
+                        self._report_failure("", str(error))
                 if isinstance(error, RejectedError):
                     self._on_rejected(error)
                 with self._stopping.cancels():
@@ -339,6 +345,27 @@ class GroupConsumer:
         self._leases.settle(self)
         if self.is_forwarding:
             self._context.consumers.remove(self)
+
+    def _is_standing_by(self, error: MicroosError) -> bool:
+        """Return whether an error only means that the service's other consumers must stop first."""
+        group = self._context.state_machine.groups.get(self.declared.group)
+        if group is None or not group.has_consumer_of(self._service):
+            return False
+        if isinstance(error, LimitError):
+            return len(group.consumers) >= limits.EVENT_CONSUMERS_MAX
+        return isinstance(error, ConflictError) and {*group.patterns} != {*self.declared.patterns}
+
+    def _report_standing_by(self) -> None:
+        log_event(
+            self._kernel.runtime.observe,
+            "info",
+            "event.consumer_standing_by",
+            group=self.declared.group,
+            reason=(
+                f"the group has other topics or is full, so {self.declared.name} takes over when "
+                "its current consumers stop"
+            ),
+        )
 
     def _on_rejected(self, error: RejectedError) -> None:
         """Keep the node from saying that it is ready and serving, while nobody gets its events."""
@@ -364,7 +391,8 @@ class GroupConsumer:
     def _set_refusal(self, refusal: str) -> None:
         if refusal != self.refusal:
             self.refusal = refusal
-            self._context.report_refusal(self._service, self._handler_name, refusal)
+            check = f"{self._handler_name}.consumer_group"
+            self._context.report_refusal(self._service, check, refusal)
 
     def _require_read(self) -> None:
         if not self.is_forwarding:

@@ -138,3 +138,37 @@ def test_each_lasting_problem_fires_exactly_one_alert(tmp_path: Path) -> None:
     tests.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": cases}))
 
     subprocess.run([program("promtool"), "test", "rules", tests], check=True)
+
+
+@pytest.mark.srv
+@pytest.mark.parametrize(
+    ("values", "fires"),
+    [
+        pytest.param("_x99 2x20", True, id="first loss"),
+        pytest.param("2x9 stale _x89 5x20", True, id="loss during downtime"),
+        pytest.param("5x9 stale _x89 2x20", True, id="loss after a reset"),
+        pytest.param("2x97 stale _ 2x20", False, id="restart"),
+        pytest.param("2x9 stale _x89 2x20", False, id="downtime"),
+        pytest.param("2x9 _x90 2x20", False, id="Prometheus was stopped"),
+        pytest.param("2x99 0x20", False, id="reset"),
+    ],
+)
+def test_expired_events_fire_for_ten_minutes_even_if_no_scrape_saw_the_counter_rise(
+    values: str, fires: bool, tmp_path: Path
+) -> None:
+    query = 'count(ALERTS{alertname="MicroosEventsExpired", alertstate="firing", group="mailer"})'
+    firing = [{"labels": "{}", "value": 1}] if fires else []
+    case = {
+        "interval": "1m",
+        "input_series": [
+            {"series": 'microos_events_expired_total{group="mailer"}', "values": values}
+        ],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": time, "exp_samples": samples}
+            for time, samples in [("101m", firing), ("108m", firing), ("112m", [])]
+        ],
+    }
+    tests = tmp_path / "tests.yml"
+    tests.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": [case]}))
+
+    subprocess.run([program("promtool"), "test", "rules", tests], check=True)

@@ -15,7 +15,7 @@ from unittest.mock import Mock, call
 import pytest
 
 from microos._base.telemetry.background_sender import flush
-from microos.log._file import EXITED_MAX, RotatingLogFile
+from microos.log._file import BACKUP_COUNT, EXITED_FILES_MAX, RotatingLogFile
 from microos.log._formats import EcsFormatter
 from microos.log._output import DAY, BackgroundHandler, LogOutput, StandardStream
 
@@ -135,25 +135,33 @@ def test_only_the_old_logs_of_other_workers_are_cleaned_up(tmp_path: Path) -> No
     assert remaining == others | {recent, "shop.log", f"shop.pid{os.getpid()}.log"}
 
 
+@pytest.mark.parametrize(
+    ("count", "size", "kept"),
+    [
+        pytest.param(24 * 60, 200, 24 * 60, id="a day of a job that runs every minute"),
+        pytest.param(EXITED_FILES_MAX + 5, 0, EXITED_FILES_MAX, id="too many"),
+        pytest.param(20, 1_000_000, BACKUP_COUNT, id="too large"),
+    ],
+)
 def test_the_logs_of_exited_processes_make_way_but_never_those_of_running_ones(
-    tmp_path: Path,
+    count: int, size: int, kept: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "shop.log"
     with closing(file(path)) as first, closing(file(path)) as quiet:
         first.write(b"first\n")
         quiet.write(b"long ago\n")
         os.utime(str(quiet), (0, 0))
+        backup = Path(f"{quiet}.1")  # It takes none of the room of the exited processes.
+        backup.write_bytes(bytes(1_000_000))
         first.close()
-        now = time.time()
-        for number in range(200):  # The later half has logged nothing.
-            exited = tmp_path / f"shop.pid{10**8 + number}.log"
-            exited.write_text("line\n" * (number < 100))
-            os.utime(exited, (now - 1 + number / 1000,) * 2)
+        names = [f"shop.pid{10**8 + number}.log" for number in range(count)]
+        for minutes, name in enumerate(names, start=1):
+            (tmp_path / name).touch()
+            os.truncate(tmp_path / name, size)
+            os.utime(tmp_path / name, (time.time() - 60 * minutes,) * 2)
 
         with closing(file(path)) as successor:
             successor.open()
 
-        newest = [*range(100 - EXITED_MAX, 100), *range(200 - EXITED_MAX, 200)]
-        kept = {f"shop.pid{10**8 + number}.log" for number in newest}
         remaining = {each.name for each in tmp_path.iterdir()}
-        assert remaining == kept | {"shop.log", f"shop.pid{os.getpid()}.log"}
+        assert remaining == {*names[:kept], "shop.log", f"shop.pid{os.getpid()}.log", backup.name}

@@ -12,7 +12,7 @@ from microos.event._groups.commands import Command, GroupCommandApplied, JoinGro
 from microos.event._groups.node_groups import ConsumerGroups
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.raft.entry import CommandStamp
-from tests.support.scenarios.events import SETTINGS, Group, joined, members
+from tests.support.scenarios.events import SETTINGS, Group, Run, joined, members
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.tuning import set_limits
 
@@ -96,7 +96,7 @@ def test_a_refused_process_does_not_serve_and_downtime_abandons_no_group(
 
         with pytest.raises(NoQuorumError, match=r"new\.handle has not joined.*limit of 1 groups"):
             await start(cluster, Group("new"))
-        assert await health(cluster) == ("health check new.handle is failing",) * 2
+        assert await health(cluster) == ("health check new.handle.consumer_group is failing",) * 2
         findings = await cluster[0].monitor.findings()
         assert any("delete-group" in each.problem for each in findings), findings
 
@@ -129,6 +129,134 @@ def test_only_a_services_own_next_release_may_wait_for_other_topics(
         await cluster.sleep(5.0)
 
         assert (await health(cluster) == ("", "")) is is_ready
+        standing_by = cluster.logged("event.consumer_standing_by")
+        errors = [line.fields["error"] for line in cluster.logged("messages.message_failed")]
+        assert (len(standing_by), len(errors)) == ((1, 0) if is_ready else (0, 1))
+        assert all("in separate releases" in error for error in errors)
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
+
+
+def test_a_service_can_be_renamed_and_then_change_its_topics_without_losing_its_offsets() -> None:
+    old, renamed, new = Group("mail"), Group("mail"), Group("mail", topics="order.paid")
+    renamed.service_name = new.service_name = "notify"
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for number, release in enumerate((old, renamed, new), start=1):
+            cluster.deploy(number, release.service(number))
+            await cluster.open(number, client=True)
+            await cluster[number].wait_ready(30.0)
+            if number > 1:
+                await cluster.stop(number - 1)
+            await cluster[0].events.topic("order.paid", int).publish(number)
+            await cluster.wait_until(lambda: bool(release.values), 5.0)  # noqa: B023
+
+        assert (old.values, renamed.values, new.values) == ([1], [2], [3])
+        assert not cluster.logged("messages.message_failed")
+
+    run_cluster(scenario, 4, first=1, seeds=1, settings=SETTINGS)
+
+
+def test_a_consumer_stands_by_while_its_group_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_limits(monkeypatch, EVENT_CONSUMERS_MAX=1)
+    group = Group("mailer", 0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await joined(cluster, group)
+        await start(cluster, group)
+        await cluster.sleep(5.0)
+
+        assert len(cluster.logged("event.consumer_standing_by")) == 1
+        assert not cluster.logged("messages.message_failed")
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS, services=members(group))
+
+
+async def fail(run: Run) -> None:
+    raise ValueError("no")
+
+
+async def backlog(cluster: Cluster) -> tuple[int, int, int]:
+    """Return the only group's lag, failing events and dead letters, if all reports agree."""
+    node = cluster[0]
+    (group,) = await node.events.groups()
+    assert len(await node.events.failing(group.name)) == group.failing
+    assert len(await node.events.dead_letters(group.name)) == group.dead_letters
+    return group.lag, group.failing, group.dead_letters
+
+
+@pytest.mark.parametrize("has_consumer", [True, False])
+def test_an_expired_dead_letter_does_not_count_in_an_empty_log(has_consumer: bool) -> None:
+    group = Group("mailer", attempts=1)
+    group.before = fail
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].events.retention(seconds=20)
+        await start(cluster, group)
+        await cluster[0].events.topic("order.placed", int).publish(1)
+        await cluster.sleep(2.0)
+        if not has_consumer:
+            await cluster.stop(CLIENT)
+        assert await backlog(cluster) == (0, 0, 1)
+
+        await cluster.sleep(40.0)
+
+        assert await backlog(cluster) == (0, 0, 0)
+        assert "dead_letters" not in [each.check for each in await cluster[0].monitor.findings()]
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
+
+
+@pytest.mark.parametrize("request_", ["", "retry_one", "skip"])
+def test_a_failing_event_that_has_expired_counts_only_while_a_consumer_retries_it(
+    request_: str,
+) -> None:
+    group = Group("mailer", attempts=100)
+    group.before = fail
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events = cluster[0].events
+        await events.retention(seconds=20)
+        await start(cluster, group)
+        await events.topic("order.placed", int).publish(1)
+        await cluster.sleep(40.0)
+        assert await events.search("order.placed") == []
+        (failing,) = await events.failing("mailer")
+
+        await cluster.stop(CLIENT)
+        if request_:
+            assert await getattr(events, request_)("mailer", failing.id)
+        await cluster.sleep(40.0)
+        assert await backlog(cluster) == (0, 0, 0)
+        assert "failing_events" not in [each.check for each in await cluster[0].monitor.findings()]
+
+        await start(cluster, group)
+        await cluster.sleep(2.0)
+        assert await backlog(cluster) == (0, 0, 0)
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
+
+
+def test_the_lag_of_a_group_without_consumers_leaves_out_its_expired_events() -> None:
+    group = Group("mailer", attempts=100)
+    group.before = fail
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].events.retention(seconds=20)
+        await start(cluster, group)
+        await cluster[0].events.topic("order.placed", int).publish(1)
+        await cluster.sleep(10.0)
+        await cluster[0].events.topic("order.placed", int).publish(2)
+        await cluster.sleep(2.0)
+        await cluster.stop(CLIENT)
+
+        for count in (2, 1, 0):
+            assert await backlog(cluster) == (count, count, 0)
+            await cluster.sleep(13.0)
 
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
