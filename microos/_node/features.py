@@ -391,7 +391,7 @@ def _build_events(
     checks: CheckRunner,
 ) -> tuple[EventParts, Events]:
     """Create the durable events, with a consumer for each of the application's subscribers."""
-    parts = EventParts(kernel, messages, eligibility, report_refusal=checks.report)
+    parts = EventParts(kernel, messages, eligibility, report_rejection=checks.report)
     events = Events(kernel, parts, DelayedEvents(kernel, task_store))
     for declared, subscriber in host.event_subscribers():
         parts.add_consumer(declared, subscriber)

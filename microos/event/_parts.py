@@ -42,7 +42,7 @@ class EventParts:
     """A node's event store, and what writes to it, reads from it and consumes it.
 
     Args:
-        report_refusal: See `ConsumerContext`.
+        report_rejection: See `ConsumerContext`.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class EventParts:
         kernel: Kernel,
         messages: MessageBus,
         eligibility: Eligibility,
-        report_refusal: Callable[[str, str, str], None],
+        report_rejection: Callable[[str, str, str], None],
     ) -> None:
         self._clock = kernel.runtime.clock
 
@@ -77,7 +77,7 @@ class EventParts:
             kernel.name,
             self.writer.append_dead_letter,
             eligibility,
-            report_refusal,
+            report_rejection,
         )
         if self.log is not None:
             self.log.on_expired(self.consumer_groups.expired)

@@ -46,7 +46,7 @@ class ConsumerGroups:
     Args:
         name: The name of this node.
         publish_dead_letter: Stores the record of a dead letter, and returns its position.
-        report_refusal: See `ConsumerContext`.
+        report_rejection: See `ConsumerContext`.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class ConsumerGroups:
         name: str,
         publish_dead_letter: Callable[[EventRecord], Awaitable[int]],
         eligibility: Eligibility,
-        report_refusal: Callable[[str, str, str], None],
+        report_rejection: Callable[[str, str, str], None],
     ) -> None:
         self.eligibility = eligibility
         self.kernel = kernel
@@ -77,7 +77,7 @@ class ConsumerGroups:
             consumer_numbers=itertools.count(1),
             publish_dead_letter=publish_dead_letter,
             report_expired=self.report_expired,
-            report_refusal=report_refusal,
+            report_rejection=report_rejection,
         )
         kernel.telemetry.subscribe(BecameLeader, self._on_elected)
         self._is_watching = False
@@ -133,7 +133,7 @@ class ConsumerGroups:
         """Return what `wait_joined` is waiting for and what to do, or an empty string."""
         for consumer in self._with_handlers():
             if not consumer.has_joined.is_set():
-                advice = consumer.refusal or "increase the timeout, or check the log for warnings"
+                advice = consumer.rejection or "increase the timeout, or check the log for warnings"
                 return f"{consumer.declared.name} has not joined its consumer group; {advice}"
         return ""
 

@@ -159,7 +159,7 @@ class ConsumerContext(NamedTuple):
     consumer_numbers: Iterator[int]
     publish_dead_letter: Callable[[EventRecord], Awaitable[int]]
     report_expired: Callable[[str, int, str], None]
-    report_refusal: Callable[[str, str, str], None]
+    report_rejection: Callable[[str, str, str], None]
     """Takes a service, a health check's name, and why a handler is refused, or "" once it isn't."""
 
 
@@ -243,7 +243,7 @@ class GroupConsumer:
         """An earlier membership whose session was lost, and which may still own partitions."""
         self.has_joined = trio.Event()
         """Set once the consumer has joined its group, or waits for a reason that is harmless."""
-        self.refusal = ""
+        self.rejection = ""
         """Why the cluster refuses this consumer, which only an operator can change, or ""."""
 
         # What decides this consumer's number of partitions.
@@ -382,17 +382,17 @@ class GroupConsumer:
         if is_covered and not isinstance(error, UnauthorizedError):
             self._mark_joined()
         else:
-            self._set_refusal(str(error))
+            self._set_rejection(str(error))
 
     def _mark_joined(self) -> None:
-        self._set_refusal("")
+        self._set_rejection("")
         self.has_joined.set()
 
-    def _set_refusal(self, refusal: str) -> None:
-        if refusal != self.refusal:
-            self.refusal = refusal
+    def _set_rejection(self, rejection: str) -> None:
+        if rejection != self.rejection:
+            self.rejection = rejection
             check = f"{self._handler_name}.consumer_group"
-            self._context.report_refusal(self._service, check, refusal)
+            self._context.report_rejection(self._service, check, rejection)
 
     def _require_read(self) -> None:
         if not self.is_forwarding:
