@@ -35,6 +35,7 @@ from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.quorum_check import QuorumCheck
 from microos._kernel.consensus.role import RaftRole
 from microos._kernel.consensus.state_machines import StateMachineRegistry
+from microos._kernel.consensus.wall_clocks import VoterWallClocks
 from microos._kernel.denials import DenialLog
 from microos._kernel.engines import EngineMonitor
 from microos._kernel.formation.epochs import EpochMonitor
@@ -158,6 +159,7 @@ class Kernel:
             members=self.members,
             state_machines=self.state_machines,
         )
+        self.wall_clocks = VoterWallClocks(parts, self.log)
         self.epochs = EpochMonitor(parts, self.log, self.finder, self.readiness)
         if local.never_holds_log:
             self._role = RaftRole(parts, current, self.log, self.readiness)

@@ -42,13 +42,11 @@ import trio
 
 from microos._base.backoff import Backoff
 from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode
+from microos._base.codec import encode
 from microos._base.telemetry.span_recorder import INTERNAL
-from microos._base.types import NodeId
-from microos.errors import MicroosError, NoQuorumError
+from microos.errors import MicroosError
 from microos.raft.diagnostics import LeaderChanged
 from microos.raft.entry import CommandStamp
-from microos.raft.quorum import majority
 
 if TYPE_CHECKING:
     from microos._kernel.kernel import Kernel
@@ -73,12 +71,6 @@ POLL_INTERVAL = 10.0
 WAIT_MAX = 1.0
 """Seconds for which reads, and a stopping leader, wait for a reading to be committed."""
 
-WALL_CLOCK = "microos.wall_clock"
-"""The endpoint that returns a member's Unix time."""
-
-COMPARE_TIMEOUT = 0.5
-"""Seconds to wait for the other voters' wall clocks, on a local network."""
-
 COMMIT_TIMEOUT = 5.0
 
 RETRY_BACKOFF = Backoff(0.02, 5.0)
@@ -86,7 +78,6 @@ RETRY_BACKOFF = Backoff(0.02, 5.0)
 
 ClockTime = Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX)]
 _EpochTerm = tuple[int, int]
-_decode_time: Decoder[float] = Decoder(ClockTime)
 
 
 class ClockReading(msgspec.Struct, frozen=True, array_like=True):
@@ -334,7 +325,7 @@ class RetentionTimer:
         term = self._current_term()
         if self._must_compare_clocks():
             self._compared_in = None
-            self._skew, self._doubt = await _compare_wall_clocks(self._kernel)
+            self._skew, self._doubt = await self._kernel.wall_clocks.compare()
         now = self._clock.now()
         wall = self._clock.wall() + self._skew
         clock = self._state_machine.clock
@@ -356,37 +347,6 @@ class RetentionTimer:
             # A node must be able to stop without a quorum.
             with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + WAIT_MAX):
                 await self._commit_reading()
-
-
-async def _compare_wall_clocks(kernel: "Kernel") -> tuple[float, float]:
-    """Return `ClockReading.wall` relative to our own wall clock, and `ClockReading.doubt`.
-
-    Raises:
-        NoQuorumError: If no majority of the voters responds in time.
-    """
-    clock = kernel.runtime.clock
-    voters = kernel.log.configuration.voters
-    deadline = clock.now() + COMPARE_TIMEOUT * kernel.transport.links.timeouts.latency_factor
-    skews = [0.0] if kernel.node_id in voters else []
-
-    async def ask(voter_id: NodeId) -> None:
-        with suppress(MicroosError):
-            reply = await kernel.calls.attempt(voter_id, WALL_CLOCK, b"", deadline)
-            if clock.now() <= deadline:  # Otherwise we were suspended, and the response is old.
-                skews.append(_decode_time(reply.body) - clock.wall())
-
-    async with trio.open_nursery() as nursery:
-        for voter_id in voters:
-            if voter_id != kernel.node_id:
-                nursery.start_soon(ask, voter_id)
-    quorum = majority(len(voters))
-    if len(skews) < quorum:
-        raise NoQuorumError("too few voters have told us the time")
-
-    # If all of three respond, both of these are the median. If only two do, either may be wrong.
-    skews.sort()
-    earliest, latest = skews[-quorum], skews[quorum - 1]
-    return earliest, latest - earliest
 
 
 def clamp_time(seconds: float) -> float:

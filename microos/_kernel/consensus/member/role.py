@@ -43,7 +43,6 @@ from microos._kernel.consensus.feed.streamer import StateStreamer
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.member.group import MemberGroup
 from microos._kernel.consensus.parts import GroupParts
-from microos._kernel.consensus.retention import WALL_CLOCK, clamp_time
 from microos._kernel.consensus.role import RaftRole, Replayed
 from microos._kernel.consensus.sessions.driver import SUBMIT
 from microos._kernel.diagnostics import ClusterEstablished, DiskFull, DiskWritable
@@ -97,10 +96,6 @@ class MemberRole(RaftRole):
 
         self._calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
         self._calls.serve(HAS_VACANCY, self._has_vacancy, while_draining=True)
-        self._calls.serve(WALL_CLOCK, self._tell_time, while_draining=True)
-
-    async def _tell_time(self, call: IncomingCall) -> bytes:
-        return encode(clamp_time(self._clock.wall()))
 
     async def run(self, recovered: Replayed | None) -> None:
         """Find or bootstrap a cluster if necessary, and participate until the storage fails."""
