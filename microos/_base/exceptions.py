@@ -7,6 +7,7 @@ import gc
 import sys
 from copy import copy
 from pathlib import PurePath
+from types import TracebackType
 from typing import Literal, Self, TypeVar
 
 from microos import errors
@@ -44,6 +45,9 @@ TIMED_OUT_IN_QUEUE = "timed_out_in_queue"
 
 RELEASED_MAX = 1000
 """The number of linked errors after which `release_frames` leaves the rest to the collector."""
+
+EARLIER_FRAMES_MAX = 30
+"""The number of frames from earlier failures at which an error that is raised again loses them."""
 
 _BY_NAME = {
     name: kind
@@ -223,6 +227,8 @@ def release_frames(error: BaseException | None) -> None:
     error often leads back to itself, as when a retry loop keeps it in a variable, or when it comes
     out of `asyncio.TaskGroup`. Its frames would then wait for a full garbage collection, which a
     large application rarely runs. The traceback stays, for the log handlers that format it later.
+
+    This runs the application's finalizers, so the node must go through `Adapter.discard`.
     """
     errors = [error]
     seen: list[BaseException] = []  # A chain may be circular, and an error may be unhashable.
@@ -234,15 +240,39 @@ def release_frames(error: BaseException | None) -> None:
         errors += (error.__cause__, error.__context__)
         if isinstance(error, BaseExceptionGroup):
             errors += error.exceptions
+        _clear_traceback(error)
 
-        traceback = error.__traceback__
-        while traceback is not None:
-            frame = traceback.tb_frame
-            traceback = traceback.tb_next
-            # A coroutine that has caught the error and passed it on may be waiting for more work,
-            # and `clear` would close it. Python only tracks a frame once its function has ended.
-            if gc.is_tracked(frame):
-                frame.clear()
-                # Before Python 3.13, a frame keeps a copy of its variables if a tool such as Sentry
-                # has read them. Reading them again brings that copy up to date.
-                frame.f_locals  # noqa: B018
+
+def release_all(errors: list[BaseException]) -> None:
+    """Release errors and empty their list, so that this thread also drops the last reference."""
+    while errors:
+        release_frames(errors.pop())
+
+
+def _clear_traceback(error: BaseException) -> None:
+    entries: list[TracebackType] = []
+    traceback = error.__traceback__
+    while traceback is not None:
+        entries.append(traceback)
+        traceback = traceback.tb_next
+
+    # Python adds to an error's traceback each time it is raised, so that of a module-level error
+    # grows forever, and so would the cost of each failure. Start over from the latest `raise`, with
+    # a copy, because a log record that has yet to be formatted may refer to any of the entries.
+    earlier = [index for index, each in enumerate(entries) if not each.tb_frame.f_trace_lines]
+    if len(earlier) > EARLIER_FRAMES_MAX and earlier[0] > 0:
+        for each in reversed(entries[: earlier[0]]):
+            traceback = TracebackType(traceback, each.tb_frame, each.tb_lasti, each.tb_lineno or 0)
+        BaseException.with_traceback(error, traceback)  # This even works for a frozen dataclass.
+
+    for each in entries:
+        frame = each.tb_frame
+        # A coroutine that has caught the error and passed it on may be waiting for more work, and
+        # `clear` would close it. Python only tracks a frame once its function has ended.
+        if gc.is_tracked(frame):
+            frame.clear()
+            # Before Python 3.13, a frame keeps a copy of its variables if a tool such as Sentry has
+            # read them. Reading them again brings that copy up to date.
+            frame.f_locals  # noqa: B018
+            # A frame takes no attributes of ours, but this flag has no other use once it has ended.
+            frame.f_trace_lines = False

@@ -31,7 +31,7 @@ import trio
 from microos._base import limits, platform
 from microos._base.app_server import SERVER_SIGNALS
 from microos._base.clock import SystemClock, next_second
-from microos._base.exceptions import release_frames, unwrap_group
+from microos._base.exceptions import unwrap_group
 from microos._base.forks import close_in_children
 from microos._base.internals import run_exit_hooks
 from microos._base.security.access import Authorizer
@@ -493,7 +493,9 @@ class _TaskProcess:
         for task in tasks_of(services):
             name = task.name
             handler = traced_subscriber(name, handlers[name], recorder, self._telemetry, clock)
-            self._functions[name] = BoundTask(task, handler, uses_process=True)
+            self._functions[name] = BoundTask(
+                task, handler, uses_process=True, discard=runner.adapter.discard
+            )
         self._host = AttemptHost(
             setup.parent_id,
             clock,
@@ -593,13 +595,13 @@ class _TaskProcess:
             self._node_wanted.set()
             await trio.to_thread.run_sync(self._opening_ended.wait, CONNECT_TIMEOUT)
         await self._report(end)
+        end.discard_exception()
         del end  # Its exception's traceback may lead back to this frame.
         self._is_busy = False
 
     async def _report(self, end: AttemptEnd) -> None:
         """Tell the parent how an attempt ended, once nothing of it is left in a buffer."""
         exception = b"" if end.exception is None else pack_exception(end.exception)
-        release_frames(end.exception)
         flush_output()
         if end.is_reported:
             # The next attempt may get this process killed, along with Sentry's queue.

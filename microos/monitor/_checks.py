@@ -47,6 +47,8 @@ class HealthCheck(msgspec.Struct, frozen=True):
     timeout: float
     critical: bool
     fail_after: int
+    discard: Callable[[BaseException], None] = release_frames
+    """Frees the function's error (see `Adapter.discard`)."""
 
 
 BoundCheck = tuple[HealthCheck, Callable[[], Awaitable[Any]]]
@@ -248,7 +250,7 @@ class _TimedRun:
                 self._record_if_first(await function())
         except Exception as error:
             self._record_if_first(error)
-            release_frames(error)
+            self._check.discard(error)
         finally:
             stop_timer()
 

@@ -316,10 +316,18 @@ class ServiceHost:
         """Whether this node takes tasks from the queue, unlike a child process."""
         return any(service._tasks and service._is_announced for service in self.services)
 
+    def _discarder(self, endpoint: Endpoint) -> Callable[[BaseException], None]:
+        return (self._application if endpoint.is_async else self._threads).adapter.discard
+
     def tasks(self) -> list[BoundTask]:
         """Return the background tasks that this node runs, including the scheduled ones."""
         return [
-            BoundTask(endpoint, self._handlers[endpoint.name], self._uses_process(endpoint))
+            BoundTask(
+                endpoint,
+                self._handlers[endpoint.name],
+                self._uses_process(endpoint),
+                self._discarder(endpoint),
+            )
             for service in self.services
             for endpoint in self._selected_tasks(service)
         ]

@@ -32,7 +32,7 @@ from contextlib import aclosing, closing, nullcontext
 from functools import partial
 from inspect import iscoroutinefunction
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -190,6 +190,8 @@ class HandlerCall(msgspec.Struct):
 Proceed = Callable[[HandlerCall], Awaitable[Any]]
 Middleware = Callable[[HandlerCall, Proceed], Awaitable[Any]]
 """The signature of handler middleware. The first middleware in a list is the outermost."""
+
+D = TypeVar("D", HealthCheck, LeaderTask)
 
 ID_BYTES = 6
 """The length in bytes of the random ID that correlates a `RemoteError` with its log record."""
@@ -455,17 +457,21 @@ class _EndpointServer:
         failure = self._boundary.error_for_caller(self._endpoint, cause, is_own=incoming.is_own)
         # Rejections and overload are the caller's business, and a task's attempt reports itself.
         is_for_caller = failure is unwrap_group(cause) or is_overload(failure)
-        if not is_for_caller and not self._endpoint.is_task and sentry.is_active():
-            await sentry.report(self._name, unwrap_group(cause), _sentry_tags(failure))
-        # Serializing the application's own error classes can run its code, so it happens in the
-        # handler's thread.
-        if has_application_errors(failure):
-            await self._runner.adapter.run_function(partial(capture, failure))
-        if failure.reason == "handler":
-            # The node's thread logs the failure. Do that before the caller sees its ID.
-            await self._scheduler.in_node(run_inline(do_nothing))
+        try:
+            if not is_for_caller and not self._endpoint.is_task and sentry.is_active():
+                await sentry.report(self._name, unwrap_group(cause), _sentry_tags(failure))
+            # Serializing the application's own error classes can run its code, so it happens in the
+            # handler's thread.
+            if has_application_errors(failure):
+                await self._runner.adapter.run_function(partial(capture, failure))
+            if failure.reason == "handler":
+                # The node's thread logs the failure. Do that before the caller sees its ID.
+                await self._scheduler.in_node(run_inline(do_nothing))
+        except BaseException:  # We have been cancelled, so not even a task's attempt gets it.
+            self._runner.adapter.discard(cause)
+            raise
         if not self._endpoint.is_task:
-            release_frames(cause)
+            self._runner.adapter.discard(cause)
         return failure
 
     # Authorization.
@@ -756,7 +762,7 @@ def bind_checks(
         threads: Runs `def` functions.
     """
     checks = (check for service in services for check in service._checks.values())
-    return [(check, _bind_function(check, application, threads, clock)) for check in checks]
+    return [_bind_function(check, application, threads, clock) for check in checks]
 
 
 def bind_leader_tasks(
@@ -764,16 +770,13 @@ def bind_leader_tasks(
 ) -> list[BoundLeaderTask]:
     """Pair each leader task of these services with a function that runs it (see `bind_checks`)."""
     tasks = (task for service in services for task in service._leader_tasks.values())
-    return [(task, _bind_function(task, application, threads, clock)) for task in tasks]
+    return [_bind_function(task, application, threads, clock) for task in tasks]
 
 
 def _bind_function(
-    declared: HealthCheck | LeaderTask,
-    application: HandlerRunner,
-    threads: HandlerRunner,
-    clock: Clock,
-) -> Function:
-    """Return a wrapper that runs a declared function in its thread, as if it handled a call."""
+    declared: D, application: HandlerRunner, threads: HandlerRunner, clock: Clock
+) -> tuple[D, Function]:
+    """Pair a function with a wrapper that runs it in its thread, as if it handled a call."""
     runner = application if iscoroutinefunction(declared.function) else threads
     function = runner.adapter.adapt(runner.decorated(declared.function), is_handler=False)
 
@@ -783,7 +786,7 @@ def _bind_function(
         running = _run_as_call(function, arguments, declared, runner.node, clock)
         return in_context(activity_context(), running)
 
-    return run
+    return msgspec.structs.replace(declared, discard=runner.adapter.discard), run
 
 
 async def _run_as_call(

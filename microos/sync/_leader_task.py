@@ -54,6 +54,8 @@ class LeaderTask(msgspec.Struct, frozen=True):
     """Unlike an endpoint, a leader task has no time limit."""
     wait_until_able: Callable[[], Awaitable[None]] | None = None
     """Awaited before each campaign, so that an outage doesn't escalate the backoff."""
+    discard: Callable[[BaseException], None] = release_frames
+    """Frees the function's error (see `Adapter.discard`)."""
 
     @property
     def election(self) -> str:
@@ -200,7 +202,7 @@ class LeaderTasks:
                         await self._lead(task, run, lease, activity, running)
         except Exception as error:
             self._record_failure(task, term, error)
-            release_frames(error)
+            task.discard(error)
         return term
 
     def _record_failure(self, task: LeaderTask, term: _Term, error: Exception) -> None:

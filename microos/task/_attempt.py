@@ -50,6 +50,12 @@ class AttemptEnd(NamedTuple):
     """Whether its failure has been sent to Sentry."""
     may_retry: bool = True
     """False if the function's `retry_on` doesn't cover its failure."""
+    discard: Callable[[BaseException], None] = release_frames
+
+    def discard_exception(self) -> None:
+        """Free `exception`, once it has been reported (see `Adapter.discard`)."""
+        if self.exception is not None:
+            self.discard(self.exception)
 
     @property
     def is_error(self) -> bool:
@@ -210,11 +216,15 @@ class LocalAttempt:
                 reason=self._ignored_field,
             )
         end = self._conclude(error)
+        self._result = None
+        discard = self._function.discard
         if self._steps is not None:
-            self._steps.close()
+            self._steps.close(discard)
             self._steps = None  # It refers to us, and we hold the task's arguments.
-        if end.exception is None:
-            release_frames(error)  # Otherwise the worker does this, once it has logged the failure.
+        if end.exception is not None:
+            end = end._replace(discard=discard)  # The worker has yet to log it.
+        elif error is not None:
+            discard(error)
         try:
             return end
         finally:

@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple, TypedDict
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds
 from microos._base.backoff import Backoff
-from microos._base.exceptions import is_microos_module
+from microos._base.exceptions import is_microos_module, release_frames
 from microos._base.values.secrets import add_marker
 from microos._base.values.times import is_datetime_type
 from microos._endpoints.endpoint import Endpoint
@@ -370,6 +370,8 @@ class BoundTask(NamedTuple):
     handler: Handler
     """Runs the function in this process, inside its middleware and its span."""
     uses_process: bool
+    discard: Callable[[BaseException], None] = release_frames
+    """Frees the function's error (see `Adapter.discard`)."""
 
     def without_code(self) -> BoundTask:
         """Return a picklable copy with only what it takes to register the task for a child."""

@@ -13,7 +13,7 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -147,14 +147,17 @@ class AttemptSteps:
         """Return the part of an error or a group that rules out another attempt, if any does."""
         return next((each for each in leaves_of(error) if each in self._final_errors), None)
 
-    def close(self) -> None:
+    def close(self, discard: Callable[[BaseException], None]) -> None:
         """Drop the steps' errors and results, now that the attempt has ended.
 
         Their tracebacks lead back to us, so the variables of the task and its steps would otherwise
         stay until a full garbage collection.
         """
-        self._final_errors.clear()
-        self._uncommitted.clear()
+        if self._final_errors or self._uncommitted:
+            # As mere arguments, they keep their frames, which Sentry may not have seen yet.
+            discard(Exception(self._final_errors, self._uncommitted, self.rejections))
+        self._final_errors = []
+        self._uncommitted = {}
         self._coroutines.clear()
         self.rejections = AttemptRejections(self._assignment.steps)
 

@@ -23,7 +23,6 @@ from typing import NoReturn, Protocol
 import msgspec
 import trio
 
-from microos._base.exceptions import release_frames
 from microos._base.task_pool import TaskPool
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
@@ -396,7 +395,7 @@ class TaskWorker:
                 id=assignment.id,
                 reason=end.outcome.error,
             )
-        release_frames(end.exception)
+        end.discard_exception()
         end = end._replace(exception=None)  # Its traceback may lead back to this frame.
 
         # The attempt stays in the registration until its outcome has been committed.

@@ -19,8 +19,11 @@ import msgspec
 import trio
 
 from microos._base.codec import encode
-from microos._base.exceptions import mark_as_request_error
+from microos._base.exceptions import (
+    mark_as_request_error,
+)
 from microos._base.task_pool import TaskPool
+from microos._base.telemetry.log_record import safe_str
 from microos._base.telemetry.span import EVENT_ID
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.consensus.sessions.session import NodeSession
@@ -74,7 +77,7 @@ class Attempt(BatchJob):
 
     has_succeeded = False
     error: Exception | None = None
-    """What the handler raised, in the form that a caller would receive."""
+    """What the handler raised, with the message that a caller would receive."""
     has_timed_out = False
     is_withdrawn = False
     """Whether the attempt was cancelled before it reached the handler, so that it doesn't count."""
@@ -106,6 +109,10 @@ class Attempt(BatchJob):
                 self._on_start()
                 self.has_succeeded = await subscriber.forward(self.stored, self._span_fields())
                 self.is_withdrawn = not self.has_succeeded
+        except MicroosError as error:
+            # The node's thread keeps this for a while. It gets a bare copy, or it would be the last
+            # to let go of the handler's exception, and would run the application's finalizers.
+            self.error = _bare_copy(error)
         except Exception as error:
             self.error = error
 
@@ -195,6 +202,12 @@ class Attempt(BatchJob):
         except KeyError:
             return False
         return True
+
+
+def _bare_copy(error: MicroosError) -> MicroosError:
+    """Return what decides an event's fate, without the error's causes, frames and fields."""
+    kind = RejectedError if isinstance(error, RejectedError) else MicroosError
+    return kind(safe_str(error), endpoint=error.facts.get("endpoint"))
 
 
 class AttemptOutcomes(Protocol):

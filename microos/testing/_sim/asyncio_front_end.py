@@ -14,6 +14,7 @@ from typing import Any
 
 import trio
 
+from microos._base.exceptions import release_all
 from microos._endpoints.remote import Caller
 from microos._kernel.execution.handle import context_for_node
 from microos._kernel.execution.portal.event_loop import AsyncioFrontEnd
@@ -91,6 +92,9 @@ class SimulatedFrontEnd(AsyncioFrontEnd):
                 owner.reset(token)
 
         return run
+
+    def discard(self, error: BaseException) -> None:
+        self._mailbox.post(partial(release_all, [error]))  # trio's queue ignores virtual time.
 
     def wrap(self, handle: Any) -> Any:
         proxy = super().wrap(handle)

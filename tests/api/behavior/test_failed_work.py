@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import traceback
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
@@ -18,6 +19,7 @@ from typing import Any, NoReturn
 
 import pydantic
 import pytest
+import trio
 
 import microos
 from microos import RejectedError, Service
@@ -32,6 +34,26 @@ TIMEOUT = 0.2
 
 documents: weakref.WeakSet[Document] = weakref.WeakSet()
 """The documents that a failed function has had as an argument or a local variable."""
+
+
+finalized_in: list[tuple[str, str]] = []
+"""For each `Cursor`, the kinds of thread that opened it and that finalized it."""
+
+
+def kind_of_thread() -> str:
+    if trio.lowlevel.in_trio_run():
+        return "trio"
+    return "thread" if asyncio._get_running_loop() is None else "asyncio"
+
+
+class Cursor:
+    """An object whose finalizer might block, or use the node."""
+
+    def __init__(self) -> None:
+        self.opened_in = kind_of_thread()
+
+    def __del__(self) -> None:
+        finalized_in.append((self.opened_in, kind_of_thread()))
 
 
 @dataclass(eq=False)
@@ -52,6 +74,7 @@ class Failure:
 
     def __call__(self, *arguments: Document) -> NoReturn:
         local = Document()
+        vars(local)["cursor"] = Cursor()
         documents.update([local, *arguments])
         self.count += 1
         self.manner(local)
@@ -119,6 +142,7 @@ def without_collector(
     monkeypatch.setattr(type(caplog.handler), "emit", lambda *_: None)
     restart_leader_tasks_quickly(monkeypatch)
     documents.clear()
+    finalized_in.clear()
     gc.disable()
     yield
     gc.enable()
@@ -174,6 +198,7 @@ def current_node(app: App) -> Any:
 async def linger(app: App, fail: Failure, *arguments: Document) -> None:
     """Wait to be cancelled. A thread can't be, so it fails when nobody is waiting any longer."""
     local = Document()
+    vars(local)["cursor"] = Cursor()
     documents.update([local, *arguments])
     fail.count += 1
     await app.sleep(2 * TIMEOUT)
@@ -476,6 +501,10 @@ async def test_failed_work_frees_its_variables(app: App, kind: str) -> None:
 
     await fail_in_every_manner(app, fail, start, manners_for(app, name, options))
 
+    # An error that reaches its caller is finalized wherever the caller drops it.
+    if name not in ("input_stream", "cached", "update", "block"):
+        assert all(opened == finalized for opened, finalized in finalized_in), finalized_in
+
 
 @pytest.mark.parametrize("name", ["handler", "def_handler", "slow"])
 async def test_a_failed_kafka_consumer_frees_its_variables(app: App, kafka: str, name: str) -> None:
@@ -485,6 +514,64 @@ async def test_a_failed_kafka_consumer_frees_its_variables(app: App, kafka: str,
     start = await event(app, fail, "durable", name, client=False, event={"backend": kafka})
 
     await fail_in_every_manner(app, fail, start, manners_for(app, "event", []))
+
+    assert all(opened == finalized for opened, finalized in finalized_in), finalized_in
+
+
+@pytest.mark.app(front_ends=["threads"], roles=["client"])
+async def test_a_failed_handler_releases_the_lock_for_which_all_threads_wait(app: App) -> None:
+    service = Service("reports")
+
+    def read_rows() -> Iterator[int]:
+        with microos.blocking.current_node().sync.lock("rows"):
+            yield 1
+
+    @service.rpc
+    def export() -> None:
+        rows = read_rows()
+        raise ValueError(f"row {next(rows)} is bad")
+
+    node = await app.open(service, rpc={"threads": 1})
+
+    async def call_export() -> None:
+        with pytest.raises(microos.RemoteError, match="row 1 is bad"):
+            await node.call(export)
+
+    await app.gather(call_export, call_export, call_export)
+
+
+@pytest.mark.parametrize("kind", [RejectedError, ValueError])
+async def test_an_error_that_is_raised_again_and_again_does_not_grow(
+    app: App,
+    kind: type[Exception],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    service = Service("reports")
+    error = kind("no such row")
+    logged: list[tuple[Any, int]] = []
+
+    def length(first: Any) -> int:
+        return len(list(traceback.walk_tb(first)))
+
+    def keep(record: logging.LogRecord) -> None:
+        if record.exc_info:
+            logged.append((record.exc_info[2], length(record.exc_info[2])))
+
+    @service.rpc
+    async def find() -> None:
+        raise error
+
+    monkeypatch.setattr(caplog.handler, "emit", keep)
+    node = await app.open(service)
+
+    for _ in range(100):
+        with suppress(microos.MicroosError):
+            await node.call(find)
+
+    await app.eventually(lambda: length(error.__traceback__) < 100)
+    assert "in find\n" in "".join(traceback.format_exception(error))
+    assert all(length(first) == expected for first, expected in logged)
 
 
 @pytest.mark.app(front_ends=["asyncio"], roles=["client"])

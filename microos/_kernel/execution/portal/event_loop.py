@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 import trio
 
 from microos._base import forks
-from microos._base.exceptions import release_frames
+from microos._base.exceptions import release_all, release_frames
 from microos._kernel.execution.handle import Handle, current_front_end, runs_in_caller
 from microos._kernel.execution.portal.activity import current_activity
 from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
@@ -248,6 +248,11 @@ class AsyncioFrontEnd(FrontEnd):
 
         return await self.adapt(run)()
 
+    def discard(self, error: BaseException) -> None:
+        # The detour through the node's loop gives the caller time to let go of the error.
+        release = partial(release_all, [error])
+        trio.lowlevel.current_trio_token().run_sync_soon(self._mailbox.post, release)
+
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
@@ -362,7 +367,7 @@ class _AsyncioCall:
             task.exception()  # Avoid asyncio's "exception was never retrieved" warning.
         elif task.cancelling() and not self._is_cancelled_by_node:
             self._is_cancelled_by_application = True
-        if self._is_cancelled_by_node:
+        if self._is_cancelled_by_node or task.cancelled():
             self._discard_task()
         if self._jobs is not None and (task.cancelled() or self._is_cancelled_by_node):
             self._jobs.after_abandoned(partial(self._portal.post, self._finish))
@@ -399,7 +404,7 @@ class _AsyncioCall:
     def result(self) -> Any:
         """Return the function's result, or raise its exception."""
         try:
-            if self._task is None or self._task.cancelled():
+            if self._task is None:
                 raise callback_failure(self.loop, asyncio.CancelledError())
             return self._task.result()
         except Exception:

@@ -23,7 +23,7 @@ from typing import Any, Protocol
 import trio
 
 from microos._base import forks
-from microos._base.exceptions import report_incomplete_shutdown
+from microos._base.exceptions import release_frames, report_incomplete_shutdown
 from microos._kernel.execution.handle import (
     Handle,
     current_front_end,
@@ -64,6 +64,13 @@ class Adapter(Protocol):
     async def run_function(self, function: Callable[[], Any]) -> Any:
         """Run a synchronous function in the application's thread and return its result."""
 
+    def discard(self, error: BaseException) -> None:
+        """Free an adapted function's error and its frames, in the kind of thread that ran it.
+
+        That runs finalizers, such as the `finally` of a generator, which may block or use the node.
+        Call this once the error has been reported, and let go of it before the next checkpoint.
+        """
+
     def ping(self, respond: Callable[[], None]) -> None:
         """Schedule a callback in the application's loop that calls `respond` in the node's loop."""
 
@@ -86,6 +93,9 @@ class SameLoopAdapter:
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
         return function()
+
+    def discard(self, error: BaseException) -> None:
+        release_frames(error)
 
     def ping(self, respond: Callable[[], None]) -> None:
         respond()

@@ -24,7 +24,7 @@ import trio
 
 from microos._base import forks, limits, shared_state
 from microos._base.callbacks import do_nothing
-from microos._base.exceptions import mark_as_request_error, release_frames
+from microos._base.exceptions import mark_as_request_error, release_all, release_frames
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.handle import (
     Handle,
@@ -63,6 +63,11 @@ BRIEF_WAIT = 0.02
 
 STUCK_AFTER = 10.0
 """A handler that is still running this many seconds after its deadline is considered stuck."""
+
+CLEANUPS_MAX = 64
+"""While this many threads are running the finalizers of failed functions, new functions wait."""
+
+CLEANUP_POLL_INTERVAL = 0.01
 
 ThreadDispatcher = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Calls a function in another thread, in a copy of the context, and abandons it if cancelled."""
@@ -244,6 +249,8 @@ class BlockingFrontEnd(FrontEnd):
         self.post = portal.post
         self._call_pool = _HandlerPool(threads, observe)
         self._stream_pool = _HandlerPool(threads, observe)
+        self._cleanups: dict[object, None] = {}
+        """One key for each discarded error that a thread has yet to finish with."""
         self.is_in_event_loop: Callable[[], bool] = lambda: False
         """Returns whether the current thread is running the application's event loop."""
 
@@ -368,6 +375,11 @@ class BlockingFrontEnd(FrontEnd):
     async def run_function(self, function: Callable[[], Any]) -> Any:
         return await run_in_thread(function, _no_limit)
 
+    def discard(self, error: BaseException) -> None:
+        key = object()
+        self._cleanups[key] = None
+        _release_in_thread(error, partial(self._cleanups.pop, key))
+
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
@@ -384,6 +396,9 @@ class BlockingFrontEnd(FrontEnd):
             )
 
         async def run(*arguments: Any) -> Any:
+            # If finalizers hang, each further failure would take another thread.
+            while len(self._cleanups) >= CLEANUPS_MAX:  # noqa: ASYNC110 - it hardly ever waits
+                await trio.sleep(CLEANUP_POLL_INTERVAL)
             wrapped = [self.wrap(each) if isinstance(each, Handle) else each for each in arguments]
             if not is_handler:
                 return await run_in_thread(partial(function, *wrapped), _no_limit)
@@ -409,6 +424,22 @@ def _exit_if_forked(function: Callable[[], Any]) -> Any:
     finally:
         if forks.process != parent:
             forks.exit_child(sys.exception())
+
+
+def _release_in_thread(error: BaseException, on_done: Callable[[], object] = do_nothing) -> None:
+    """Free an error in a new thread, once the calling task has had time to let go of it.
+
+    The handler pool won't do, as all its threads may be waiting for a lock that the error holds.
+    """
+    release = partial(release_all, [error])
+
+    def start() -> None:
+        try:
+            trio.lowlevel.start_thread_soon(release, lambda _: on_done(), "microos-cleanup")
+        except RuntimeError:  # The process is out of threads, which mustn't crash the node.
+            on_done()
+
+    trio.lowlevel.current_trio_token().run_sync_soon(start)
 
 
 async def run_in_thread(
@@ -439,17 +470,15 @@ async def run_in_thread(
         except BaseException as error:  # A `BaseException` would crash the node.
             errors.append(_as_failure(error))
         if job.is_abandoned:
-            discard_error()
-
-    def discard_error() -> None:
-        with suppress(IndexError):  # Both threads may get here.
-            release_frames(errors.pop())
+            with suppress(IndexError):  # The node's thread may have taken it.
+                release_frames(errors.pop())
 
     try:
         value = await dispatch(run)
     except trio.Cancelled:
         job.abandon()
-        discard_error()
+        with suppress(IndexError):  # The function may have failed just now.
+            _release_in_thread(errors.pop())
         _last_abandoned_job.set(job)  # This lets `after_abandoned` defer this task's cleanup.
         on_abandoned(job)
         raise
