@@ -31,7 +31,7 @@ import trio
 from microos._base import limits, platform
 from microos._base.app_server import SERVER_SIGNALS
 from microos._base.clock import SystemClock, next_second
-from microos._base.exceptions import unwrap_group
+from microos._base.exceptions import release_frames, unwrap_group
 from microos._base.forks import close_in_children
 from microos._base.internals import run_exit_hooks
 from microos._base.security.access import Authorizer
@@ -602,6 +602,9 @@ class _TaskProcess:
     async def _report(self, end: AttemptEnd) -> None:
         """Tell the parent how an attempt ended, once nothing of it is left in a buffer."""
         exception = b"" if end.exception is None else pack_exception(end.exception)
+        if end.exception is not None:
+            # Wait for the finalizers, since the parent may end this process once it has our report.
+            await trio.to_thread.run_sync(release_frames, end.exception)
         flush_output()
         if end.is_reported:
             # The next attempt may get this process killed, along with Sentry's queue.

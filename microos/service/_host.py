@@ -316,8 +316,9 @@ class ServiceHost:
         """Whether this node takes tasks from the queue, unlike a child process."""
         return any(service._tasks and service._is_announced for service in self.services)
 
-    def _discarder(self, endpoint: Endpoint) -> Callable[[BaseException], None]:
-        return (self._application if endpoint.is_async else self._threads).adapter.discard
+    def _discarder(self, endpoint: TaskEndpoint) -> Callable[[BaseException], None]:
+        runner = self._application if endpoint.is_async else self._threads
+        return runner.adapter.discard
 
     def tasks(self) -> list[BoundTask]:
         """Return the background tasks that this node runs, including the scheduled ones."""

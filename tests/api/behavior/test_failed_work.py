@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import threading
 import traceback
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -538,6 +539,37 @@ async def test_a_failed_handler_releases_the_lock_for_which_all_threads_wait(app
             await node.call(export)
 
     await app.gather(call_export, call_export, call_export)
+
+
+@pytest.mark.app(front_ends=["threads"], roles=["client"])
+async def test_finalizers_that_hang_take_a_limited_number_of_threads(
+    app: App, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos._kernel.execution.portal.threads.CLEANUPS_MAX", 2)
+    service = Service("reports")
+    may_close = threading.Event()
+
+    def read_rows() -> Iterator[int]:
+        try:
+            yield 1
+        finally:
+            may_close.wait(PATIENCE)
+
+    @service.rpc
+    def export() -> None:
+        rows = read_rows()
+        raise ValueError(f"row {next(rows)} is bad")
+
+    node = await app.open(service)
+
+    for _ in range(2):
+        with pytest.raises(microos.RemoteError):
+            await node.call(export)
+    with pytest.raises((microos.UncertainError, microos.UnavailableError)):
+        await node.call(export, timeout=TIMEOUT)
+    may_close.set()
+    with pytest.raises(microos.RemoteError):
+        await node.call(export)
 
 
 @pytest.mark.parametrize("kind", [RejectedError, ValueError])
