@@ -493,7 +493,9 @@ class _TaskProcess:
         for task in tasks_of(services):
             name = task.name
             handler = traced_subscriber(name, handlers[name], recorder, self._telemetry, clock)
-            self._functions[name] = BoundTask(task, handler, uses_process=True)
+            self._functions[name] = BoundTask(
+                task, handler, uses_process=True, discard=runner.adapter.discard
+            )
         self._host = AttemptHost(
             setup.parent_id,
             clock,
@@ -593,13 +595,16 @@ class _TaskProcess:
             self._node_wanted.set()
             await trio.to_thread.run_sync(self._opening_ended.wait, CONNECT_TIMEOUT)
         await self._report(end)
+        end.discard_exception()
         del end  # Its exception's traceback may lead back to this frame.
         self._is_busy = False
 
     async def _report(self, end: AttemptEnd) -> None:
         """Tell the parent how an attempt ended, once nothing of it is left in a buffer."""
         exception = b"" if end.exception is None else pack_exception(end.exception)
-        release_frames(end.exception)
+        if end.exception is not None:
+            # Wait for the finalizers, since the parent may end this process once it has our report.
+            await trio.to_thread.run_sync(release_frames, end.exception)
         flush_output()
         if end.is_reported:
             # The next attempt may get this process killed, along with Sentry's queue.
