@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -103,6 +104,8 @@ class Server(ShopProcess):
         """Whether the customers must stay away, as a load balancer has them do for a restart."""
 
     def spawn(self, options: Sequence[str | Path], log: IO[bytes]) -> subprocess.Popen[bytes]:
+        # A killed server's workers may hold its socket for a moment after their supervisor is gone.
+        eventually(self._is_port_free, "the server's port is free")
         return subprocess.Popen(
             [
                 sys.executable,
@@ -123,6 +126,10 @@ class Server(ShopProcess):
             stderr=log,
             start_new_session=True,
         )
+
+    def _is_port_free(self) -> bool:
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", self.http_port)) != 0
 
     def _signal(self, number: signal.Signals) -> None:
         """Send a signal to the workers too, unless the supervisor passes it on."""
