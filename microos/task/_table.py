@@ -77,7 +77,7 @@ BYTES_PER_WORK_UNIT = 256
 BRIEF_ERROR_LENGTH = 80
 """How much of an error a waiting task keeps if its function has used up its share of the quota."""
 
-DETAILS_DROPPED = "only its outcome was kept, to stay within `task.quota`"
+DETAILS_DROPPED = "only its outcome was kept, because of `task.quota` or `task.result_ttl`"
 
 Index: TypeAlias = Any
 """A `SortedList` of entries."""

@@ -73,6 +73,9 @@ WAIT_MAX = 1.0
 
 COMMIT_TIMEOUT = 5.0
 
+PATIENCE_MAX = 10
+"""After each failure, the voters get longer to tell the time, up to this many times as long."""
+
 RETRY_BACKOFF = Backoff(0.02, 5.0)
 """Its first delay also separates successful commands."""
 
@@ -204,7 +207,7 @@ class RetentionTimer:
         self._offset_max = -inf
         """The same, if the last command was applied as late as it can have been."""
         self._has_followed = False
-        """Whether the offsets stem from a command that was news, and that knew the downtime."""
+        """Whether this process has applied a command that was news, and that knew the downtime."""
         self._skew = 0.0
         """The voters' wall clock minus ours. Like `_doubt`, it was measured in `_compared_in`."""
         self._doubt = 0.0
@@ -234,7 +237,7 @@ class RetentionTimer:
             self._offset = self._offset_max = -inf
             # Replaying our own log proves nothing about the time, and neither does seeing a leader
             # that crashes before it has measured the downtime.
-            self._has_followed = self.is_up_to_date and self._kernel.log.has_leader
+            self._has_followed |= self.is_up_to_date and self._kernel.log.has_leader
         self._offset = max(self._offset, clock.elapsed - self._clock.now())
 
         # A command that was committed just before all processes were suspended reaches us a month
@@ -313,19 +316,30 @@ class RetentionTimer:
             if self._sleeping_until > self._clock.now():
                 with trio.CancelScope() as self._sleep_scope:
                     await self._clock.sleep_until(self._sleeping_until)
+                    await self._watch_disagreeing_clocks()
                 continue
             try:
-                await self._commit_reading()
+                await self._commit_reading(patience=min(1 + failures, PATIENCE_MAX))
                 failures = 0
             except MicroosError:
                 failures += 1
             await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
 
-    async def _commit_reading(self) -> None:
+    async def _watch_disagreeing_clocks(self) -> None:
+        """Keep asking the voters for the time while it differs from ours.
+
+        When an operator corrects one clock after another, ours may be the first. The majority's
+        time then steps later, and nothing on our own clock would tell us.
+        """
+        if self._kernel.log.leads() and abs(self._skew) + self._doubt >= WALL_STEP_MIN:
+            with suppress(MicroosError):
+                self._skew, self._doubt = await self._kernel.wall_clocks.compare()
+
+    async def _commit_reading(self, patience: int = 1) -> None:
         term = self._current_term()
         if self._must_compare_clocks():
             self._compared_in = None
-            self._skew, self._doubt = await self._kernel.wall_clocks.compare()
+            self._skew, self._doubt = await self._kernel.wall_clocks.compare(patience)
         now = self._clock.now()
         wall = self._clock.wall() + self._skew
         clock = self._state_machine.clock

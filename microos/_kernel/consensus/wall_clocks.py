@@ -37,17 +37,21 @@ class VoterWallClocks:
     async def _tell_time(self, call: IncomingCall) -> bytes:
         return encode(self._clock.wall())
 
-    async def compare(self) -> tuple[float, float]:
+    async def compare(self, patience: int = 1) -> tuple[float, float]:
         """Return how far a majority is at least ahead of us, and by how much more it may be.
 
         Both are in seconds. If all of three voters respond, they are the median and 0. If only two
         do, either may be the one that is wrong.
 
+        Args:
+            patience: A factor for the timeout.
+
         Raises:
             NoQuorumError: If no majority of the voters responds in time.
         """
         voters = self._log.configuration.voters
-        deadline = self._clock.now() + TIMEOUT * self._transport.links.timeouts.latency_factor
+        timeout = patience * TIMEOUT * self._transport.links.timeouts.latency_factor
+        deadline = self._clock.now() + timeout
         skews = [0.0] if self._node_id in voters else []
 
         async def ask(voter_id: NodeId) -> None:

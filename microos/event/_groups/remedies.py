@@ -64,6 +64,7 @@ from microos.event._topic import (
     require_write,
 )
 from microos.event._writer import EventWriter
+from microos.raft.composite import StateMachineRestored
 
 STUCK_ATTEMPTS = 4
 STUCK_DURATION = 5.0
@@ -186,9 +187,13 @@ class EventFailures:
         self._reads = reads
         self._expired_before = 0
         """A position below which all events have expired, as of the last check."""
+        kernel.telemetry.subscribe(StateMachineRestored, self._on_restored)
 
         if not kernel.settings.client:
             kernel.telemetry.add_cluster_metrics("failed_events", self._collect)
+
+    def _on_restored(self, event: StateMachineRestored) -> None:
+        self._expired_before = 0  # A backup may bring back what has expired.
 
     # Counting.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 import pytest
+import trio
 
 import microos
 from microos import Service
@@ -186,6 +187,66 @@ def test_downtime_counts_although_the_first_leader_after_it_crashes() -> None:
         assert await values(cluster.nodes[0]) == []
 
     run_cluster(scenario, 3, within=LONG)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(3))
+def test_correcting_one_wall_clock_after_another_is_not_downtime(first: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].events.topic("reset", str).publish("kept")
+        for number in range(3):
+            cluster.shift_wall_clock((first + number) % 3, 2 * DAY)
+            await cluster.sleep(15.0)
+
+        await switch_off(cluster, "crash", 1.0)
+
+        await cluster.sleep(3.0)
+        assert await values(cluster[0]) == ["kept"]
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.slow
+def test_a_failover_during_a_write_still_uses_the_monotonic_clock() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        leader = cluster.leader()
+        await cluster[leader].events.topic("reset", str).publish("kept")
+        await cluster.sleep(2.0)
+
+        for number in range(3):
+            cluster.shift_wall_clock(number, 2 * DAY)
+        with trio.move_on_after(0.001):
+            await cluster[leader].events.topic("other", str).publish("in flight")
+        cluster.pause(leader, 20.0)
+
+        await cluster.sleep(25.0)
+        assert await values(cluster[0]) == ["kept"]
+
+    run_cluster(scenario, 3)
+
+
+def test_a_restore_brings_back_dead_letters_that_had_expired() -> None:
+    service = Service("mailer")
+
+    @service.on("reset", group="mailer", durable=True, attempts=1)
+    async def send(address: str) -> None:
+        raise ValueError(address)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].events.topic("reset", str).publish(SECRET)
+        await cluster.sleep(3.0)
+        backup = await cluster[0].backup(events=True)
+        await switch_off(cluster, "pause", 2 * DAY)
+        assert not await cluster[0].events.dead_letters("mailer")
+
+        await cluster[0].restore(backup)
+
+        assert len(await cluster[0].events.dead_letters("mailer")) == 1
+
+    run_cluster(scenario, 1, services=lambda _: [service], within=LONG)
 
 
 def test_events_from_both_sides_of_an_earlier_restart_expire_together() -> None:
