@@ -19,8 +19,8 @@ from typing import Any
 import microos
 from microos.testing import Clusters
 from tests.simulation.pairs.sites import Machine, Site, release
-from tests.support.pairs.books import USERS, Loss, now
-from tests.support.pairs.judge import prepare_for_restore
+from tests.support.pairs.books import USERS, DeclaredLoss, Loss, now
+from tests.support.pairs.judge import declare_for_unfinished_orders, prepare_for_restore
 from tests.support.pairs.shop import FORBIDDEN_BUCKET
 
 MONTH = 31 * 86_400.0
@@ -102,6 +102,9 @@ async def old(world: World) -> None:
         async with eu.new_process(_bygone_release(number)):
             count = microos.remote(f"orders.count_{number}", returns=None)
             await eu.operate(methodcaller("call", count))
+    if len(world.sites) > 1:
+        # If the month really passed, the importers would read the last events before they expire.
+        await asyncio.sleep(5.0)
     await asyncio.gather(*[site.pause(MONTH) for site in world.sites])
     await eu.ready()
 
@@ -224,14 +227,22 @@ async def pause(world: World) -> None:
 
 @event
 async def month_off(world: World) -> None:
-    async def switch_off(site: Site) -> None:
+    async def declare(site: Site) -> DeclaredLoss:
+        loss = Loss.EXPIRED_EVENTS
+        return await site.retry(
+            lambda: declare_for_unfinished_orders(site.books, site.any_shop(), loss)
+        )
+
+    async def switch_off(site: Site, expired: DeclaredLoss) -> None:
         with site.outage():
             async with site.suspended(), site.all_down("stop"):
                 await asyncio.sleep(MONTH)
+                expired.until = now()
             await site.ready()
 
+    losses = await asyncio.gather(*map(declare, world.sites))
     await world.eu.awake()
-    await asyncio.gather(*map(switch_off, world.sites))
+    await asyncio.gather(*map(switch_off, world.sites, losses))
 
 
 @event

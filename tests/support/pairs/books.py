@@ -64,6 +64,8 @@ class Loss(_Allowance, Enum):
     CHANGES_SINCE_BACKUP = _Allowance(("**Lost** since your last backup",), ("history_replaced",))
     TASK_IDS = _Allowance(("only once within what the queue remembers",), ("task_ids_forgotten",))
     """The IDs of finished tasks are forgotten early."""
+    EXPIRED_EVENTS = _Allowance(("unless retention deletes it first",), ("peering",))
+    """Events that were waiting for a handler or an importer are removed after a long downtime."""
 
 
 @dataclass

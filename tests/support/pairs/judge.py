@@ -179,9 +179,16 @@ async def prepare_for_restore(books: Books, node: microos.Node) -> DeclaredLoss:
     That includes the orders that it catches halfway, because it has neither the database with its
     outbox nor, by default, the events.
     """
+    return await declare_for_unfinished_orders(books, node, Loss.CHANGES_SINCE_BACKUP)
+
+
+async def declare_for_unfinished_orders(
+    books: Books, node: microos.Node, loss: Loss
+) -> DeclaredLoss:
+    """Declare a loss that begins now, and also affects the orders that are still under way."""
     since = now()
     records = await read_records(node)
-    lost = books.declare(Loss.CHANGES_SINCE_BACKUP, since)
+    lost = books.declare(loss, since)
     lost.unfinished = {
         request.id
         for request in books.requests
@@ -206,20 +213,29 @@ def _balance(site: Site, records: Records) -> Iterator[Problem]:
             # A restore can stop a saga anywhere, even between a charge and its refund.
             for name in (*effects, "payments"):
                 allowed[name].add(request.id)
+        elif request.endpoint == "orders.place" and site.books.excuses(
+            request, Loss.EXPIRED_EVENTS
+        ):
+            # The order is in the database, but any later step may have been waiting for an event.
+            for name in (*effects, "payments"):
+                allowed[name].add(request.id)
+            if request.outcome == "done":
+                required["orders"].add(request.id)
         # A request with an uncertain outcome happens either completely or not at all.
         elif request.outcome == "done" or request.id in records[effects[0]]:
             for name in effects:
                 required[name].add(request.id)
 
-    # A copy arrives some time after its order, so a later restore can undo its handler's work.
-    restores = [each for each in site.books.losses if each.loss is Loss.CHANGES_SINCE_BACKUP]
-    restored_at = max([-inf, *[each.until for each in restores]])
+    # A copy arrives some time after its order, so a later restore can undo its handler's work, and
+    # a later downtime can outlast it.
+    setbacks = (Loss.CHANGES_SINCE_BACKUP, Loss.EXPIRED_EVENTS)
+    safe_from = max([-inf, *[each.until for each in site.books.losses if each.loss in setbacks]])
     for provider in site.imports:
         for request in provider.books.requests:
             if "mails" not in _effects(request) or request.outcome == "refused":
                 continue
             is_lost = provider.books.excuses(request, Loss.CHANGES_SINCE_BACKUP)
-            if request.outcome == "done" and request.started > restored_at and not is_lost:
+            if request.outcome == "done" and request.started > safe_from and not is_lost:
                 required["copies"].add(request.id)
             else:
                 allowed["copies"].add(request.id)
