@@ -62,9 +62,13 @@ def _roots_of(node: Node) -> list[tuple[object, str]]:
 
 def _module_variables() -> Iterator[tuple[object, str]]:
     for module_name, module in sorted(sys.modules.items()):
-        if module_name.startswith("microos") and not module_name.startswith(SIMULATOR):
+        # No simulated node uses the integrations, which may lead to other tests' applications.
+        is_ours = module_name.startswith("microos") and "integrations" not in module_name
+        if is_ours and not module_name.startswith(SIMULATOR):
             for name, value in vars(module).items():
-                if isinstance(value, list | dict | set | deque) and not name.startswith("__"):
+                # `isinstance` would make a lazy object, such as Django's settings, load itself.
+                is_container = issubclass(type(value), list | dict | set | deque)
+                if is_container and not name.startswith("__"):
                     yield value, f"{module_name}.{name}"
 
 
