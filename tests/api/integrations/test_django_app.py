@@ -274,10 +274,12 @@ def test_forked_workers_inherit_no_connection_from_the_system_checks(
     site.start("gunicorn mysite.wsgi --preload")
     site.wait_ready()
 
-    (imported,) = site.path.glob("imported-*")
+    # The task runner imports the project too, sooner or later.
+    imported = {path.name for path in site.path.glob("imported-*")}
     with site.client() as client:
         used = {f"imported-{client.get('/backend').json()}" for _ in range(3)}
-    assert imported.name not in used
+    assert imported
+    assert imported.isdisjoint(used)
 
 
 def test_tests_get_a_private_cluster_however_they_are_launched(site: Site) -> None:
