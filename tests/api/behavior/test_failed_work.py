@@ -26,7 +26,7 @@ import microos
 from microos import RejectedError, Service
 from tests.support.app import PATIENCE, App
 from tests.support.current_node import forget_open_nodes
-from tests.support.tuning import restart_leader_tasks_quickly
+from tests.support.tuning import limit_cleanup_threads, restart_leader_tasks_quickly
 
 Start = Callable[[], Awaitable[object]]
 """Makes a function run, unless that happens by itself."""
@@ -545,7 +545,7 @@ async def test_a_failed_handler_releases_the_lock_for_which_all_threads_wait(app
 async def test_finalizers_that_hang_take_a_limited_number_of_threads(
     app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._kernel.execution.portal.threads.CLEANUPS_MAX", 2)
+    limit_cleanup_threads(monkeypatch, 2)
     service = Service("reports")
     may_close = threading.Event()
 

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     import pytest
 
 __all__ = [
+    "limit_cleanup_threads",
     "patient_preset",
     "restart_leader_tasks_quickly",
     "set_limits",
@@ -29,6 +30,10 @@ def set_limits(monkeypatch: pytest.MonkeyPatch, **values: int) -> None:
     """Change built-in limits until the test ends, so that a small workload reaches them."""
     for name, value in values.items():
         monkeypatch.setattr(limits, name, value)
+
+
+def limit_cleanup_threads(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    monkeypatch.setattr("microos._kernel.execution.portal.threads.CLEANUPS_MAX", count)
 
 
 def restart_leader_tasks_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
