@@ -8,7 +8,7 @@ from django.urls import path
 
 import microos
 from microos.integrations.django import node
-from tests.support.pairs.shop import cart, orders, payment  # noqa: F401
+from tests.support.pairs.shop import cart, orders, payment, pricing  # noqa: F401
 from tests.system.pairs.mail import mail  # noqa: F401
 
 
