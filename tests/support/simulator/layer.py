@@ -87,9 +87,8 @@ class Layer:
         self.plan(self._plan)
         self.sim.call_at(self.config.tail_ns, self._enter_quiet_tail, FAULT)
         travel = int(2 * self.config.raft.election_timeout_max * SECOND)
-        # Cron, consumers and a release's users never stop, and clients get entries in batches.
-        has_release = any(fault.kind in RELEASES for fault in self._plan)
-        if self.config.tasks_ns or self.config.has_platform_events or has_release:
+        # Cron, consumers and retention never stop, and clients get their entries only in batches.
+        if self.config.layer == "node":
             travel += int((FEED_WAIT + RESEND_AFTER) * SECOND)
         self.sim.call_at(self.config.end_ns - travel, self._settle)
 
