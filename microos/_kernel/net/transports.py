@@ -96,6 +96,12 @@ class TrioTransport(StreamTransport):
         scheduler.nursery.start_soon(self._read)
 
     async def _read(self) -> None:
+        try:
+            await self._read_until_closed()
+        finally:
+            self._nursery = None  # The listener may still write, and the nursery would raise.
+
+    async def _read_until_closed(self) -> None:
         with self._scope:
             async with trio.open_nursery() as self._nursery:
                 if self.is_backlogged:  # `write` was called before this task had a nursery.
