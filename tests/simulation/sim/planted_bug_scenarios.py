@@ -188,6 +188,7 @@ def broken_link(number: int) -> Outcome:
         think_ns=SECOND,
         client_nodes=1,
         has_one_broken_link=True,
+        ttl=max(config.ttl, 2 * RaftSettings().election_timeout_max),
     )
     what: dict[str, int | list[int]] = {
         "node": 3,

@@ -275,6 +275,7 @@ PLANTED_BUGS = (
         replacement="                pass",
         scenario="broken_link",
         violates=("liveness link.lease",),
+        seed=5,
     ),
     PlantedBug(
         name="never-forwards-a-conditional-write",
@@ -284,6 +285,7 @@ PLANTED_BUGS = (
         replacement="FORWARDERS = 0",
         scenario="broken_link",
         violates=("liveness link.incr",),
+        seed=2,
     ),
     PlantedBug(
         name="deposed-leader-keeps-sessions-alive",
@@ -866,13 +868,8 @@ PLANTED_BUGS = (
         text="        self.state_machine = EventStateMachine()\n",
         replacement=(
             "        self.state_machine = EventStateMachine()\n"
-            "        remove, clock = self.state_machine._remove_old, self._clock\n"
-            "        self.state_machine._remove_old = lambda stamp, events: remove(\n"
-            "            __import__('msgspec').structs.replace(\n"
-            "                stamp, time=int(clock.wall() * 1e6)\n"
-            "            ),\n"
-            "            events,\n"
-            "        )\n"
+            "        wall = self._clock.wall\n"
+            "        self.state_machine._cutoff = lambda stamp, age: wall() * 1e6 - age\n"
         ),
         scenario="short_retention",
         violates=("safety digest",),
