@@ -200,6 +200,8 @@ class NodesChecker(LogChecker):
             return
         if event.name == "routes":
             return  # `Release` covers it.
+        if event.name == "route-secret":
+            return  # If two nodes create it at once, the second writes the first one's value again.
         if event.name == UPDATED:
             return  # `UpdateChecker` covers it.
         value = "" if event.document is None else str(msgspec.msgpack.decode(event.document))
