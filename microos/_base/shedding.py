@@ -23,6 +23,11 @@ that share a queue all slow down, and then each sheds its part.
 Thin traffic builds no backlog to go by. So on a starved machine, a web route whose last two
 requests were unusually slow takes one at a time, until one is quick again.
 
+**These rules are frozen: add no special case.** Latency alone can't tell a queue from a slow
+dependency, a stall or a long poll, so each rule is a guess, and one that suits another workload
+changes the outcome for others. If a queue goes unnoticed, measure it where it is, and act on that
+outside this module. `docs/internals/calls.md` compares the rules with simpler ones.
+
 This module is sans-I/O. Calls, web requests, the HTTP API and writes all use it.
 
 Source: Maurer, "Fail at Scale" (ACM Queue, 2015), for allowing a long queue only while it is a
@@ -31,7 +36,7 @@ burst; Cardwell et al., "BBR" (ACM Queue, 2016), for taking the best recent rate
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from math import inf, sqrt
 
@@ -187,10 +192,15 @@ class LoadShedder:
 
     Args:
         name: The endpoint or route, for errors.
+        may_share_queue: Given the time, returns whether other endpoints may be keeping this one's
+            queue long, so that its own limit can't shorten it.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(
+        self, name: str, may_share_queue: Callable[[float], bool] = lambda now: False
+    ) -> None:
         self.name = name
+        self._may_share_queue = may_share_queue
         self.running = 0
         """The backlog, which includes the requests that have yet to start."""
         self._generation = 0
@@ -216,6 +226,8 @@ class LoadShedder:
         """Whether all requests are steadily getting slower, which leaves no room for doubt."""
         self._lateness = 0
         """The count toward `LATE_REQUESTS`."""
+        self._late_since = inf
+        """When that count last rose from 0."""
         self._slow_streak = 0
         """The count toward `SLOW_STREAK`."""
         self._timed_out_at = -inf
@@ -304,8 +316,14 @@ class LoadShedder:
         last = self._rounds[-1]
         if self.running < ROUND_REQUESTS:
             return False  # So few requests are no evidence.
-        if self._is_timing_out() and last.longest > LATE_SHARE * budget:
-            return True  # Timeouts keep the backlog from growing, so the test below would miss it.
+
+        # Timeouts keep the backlog from growing, so the test below would miss such a queue. But one
+        # stall also times out many requests at once, and then it is over. A batch job that we
+        # refused would fail one item after the other in no time. The requests that a stall has
+        # delayed all end within one budget, so only timeouts that go on for longer show a queue.
+        is_lasting = last.end > self._late_since + self._budget
+        if is_lasting and self._is_timing_out() and last.longest > LATE_SHARE * budget:
+            return True
 
         # The backlog that this request met includes those that ended before we saw it.
         served_meanwhile = self._rate * waited
@@ -427,7 +445,9 @@ class LoadShedder:
         is_over = is_idle or now > overload.calm_since + self._budget
         # Lift a very low limit now and then, since it yields too few responses to correct itself.
         is_very_low = self._rate * self._accepted_wait(self._budget) <= 2 * ROUND_REQUESTS
-        should_probe = is_very_low and now > overload.start + MEMORY * self._budget
+        # Wait longer if requests are slow, or `_adjust_limit` would never get to judge the limit.
+        interval = MEMORY * max(self._budget, self._rounds[-1].latency)
+        should_probe = is_very_low and now > overload.start + interval
         if should_probe and not self._usual:
             self._start_over(now)  # We have never seen the endpoint's usual latency.
         if is_over or should_probe:
@@ -464,6 +484,11 @@ class LoadShedder:
         # Shortening a queue costs no throughput. But if requests are slow for another reason, each
         # lower limit would give a lower rate, and with that a lower limit still.
         is_harmful = max(self._rate, _throughput(recent)) < self._proven_throughput / 3
+        if is_harmful and not self._may_share_queue(last.end):
+            # The limit hasn't made requests quicker, so they weren't waiting for each other: a
+            # dependency has slowed down. If we kept the old latency as the usual one, we would take
+            # the next rounds for a queue again, and shed a healthy endpoint for good.
+            self._usual = _latency(recent)
         if has_drained or is_harmful:
             self._proven_throughput = 0.0
             self._start_over(last.end)
@@ -541,6 +566,8 @@ class LoadShedder:
         self._round = _Round(last.end)
         self._rounds = [*self._rounds, last][-ROUNDS:]
         self._budget = max(each.budget for each in self._rounds)
+        if not self._lateness:
+            self._late_since = last.end
         lateness = self._lateness + last.late - 2 * (last.count - last.late)
         self._lateness = min(max(lateness, 0), 2 * LATE_REQUESTS)
         if 2 * last.long_polls > last.count:

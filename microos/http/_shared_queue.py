@@ -49,7 +49,7 @@ class SharedQueue:
     """Decides which requests to admit, among those that their own routes have admitted."""
 
     def __init__(self) -> None:
-        self.shedder = LoadShedder("all routes")
+        self.shedder = LoadShedder("all routes", may_share_queue=lambda now: True)
         self._delayed_until: dict[RouteLatency, float] = {}
         """When the evidence about each delayed route expires, soonest first."""
         self._moved_at = -inf
@@ -63,7 +63,7 @@ class SharedQueue:
             is_delayed = route.slow_requests >= DELAYED_REQUESTS and not is_always_slow
             # If stuck requests fill the limit, only new ones can show that the queue has gone.
             is_moving = now < self._moved_at + TARGET_SHARE * budget
-            if is_delayed and is_moving and self._are_many_delayed(now):
+            if is_delayed and is_moving and self.are_many_delayed(now):
                 return None
             admission = self.shedder.admit_anyway(now, budget)
         route.unanswered += 1
@@ -94,7 +94,7 @@ class SharedQueue:
             self._delayed_until[route] = now + EVIDENCE_LIFETIME * request.budget
             self._moved_at = now
 
-        has_queue = self._are_many_delayed(now)
+        has_queue = self.are_many_delayed(now)
         # Don't learn from queued requests, or the queue would become the route's usual latency.
         if not (has_queue and may_have_queued):
             route.usual += USUAL_WEIGHT * (latency - route.usual)
@@ -103,7 +103,8 @@ class SharedQueue:
         else:
             request.end(now, is_finished)
 
-    def _are_many_delayed(self, now: float) -> bool:
+    def are_many_delayed(self, now: float) -> bool:
+        """Return whether so many routes are slower than usual that they may share a queue."""
         while len(self._delayed_until) >= DELAYED_ROUTES:
             oldest = next(iter(self._delayed_until))
             if now < self._delayed_until[oldest]:

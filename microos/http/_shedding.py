@@ -180,7 +180,8 @@ class RouteShedders:
         if route is None:
             if len(self._routes) >= ROUTES_MAX:
                 del self._routes[next(iter(self._routes))]
-            route = self._routes[name, target] = _RouteLoad(LoadShedder(name), self._shared_queue)
+            shedder = LoadShedder(name, may_share_queue=self._shared_queue.are_many_delayed)
+            route = self._routes[name, target] = _RouteLoad(shedder, self._shared_queue)
 
         recorder = self._kernel.telemetry.recorder
         now = recorder.now()
