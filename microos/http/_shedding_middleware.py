@@ -20,6 +20,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos.http._health import PATHS
 from microos.http._shedding import REJECTION, RouteShedders
+from microos.http._thread_limit import limit_threads
 from microos.trace._web import METHODS
 
 
@@ -31,6 +32,8 @@ class _RoutePattern(NamedTuple):
     target: str
     """Its full path, which tells it from a route with the same template under another prefix."""
     reject: ASGIApp
+    serve: ASGIApp
+    """The application, behind the limit of `_thread_limit.py` if the route needs threads."""
     children: list[_RoutePattern] | None = None
     is_host: bool = False
 
@@ -56,7 +59,7 @@ class SheddingMiddleware:
     @cached_property
     def _patterns(self) -> list[_RoutePattern]:
         """These are collected on the first request, because a lifespan may still add routes."""
-        return list(_patterns_of(self._router, "", _reject))
+        return list(_patterns_of(self._router, "", _reject, self._app))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         found = None
@@ -81,7 +84,7 @@ class SheddingMiddleware:
         try:
             if not request.route.is_trivial:
                 await request.queue()
-            await self._app(scope, request.receive, request.send)
+            await pattern.serve(scope, request.receive, request.send)
         finally:
             request.end()
 
@@ -90,7 +93,7 @@ async def _reject(scope: Scope, receive: Receive, send: Send) -> None:
     await Response(REJECTION.body, REJECTION.status, REJECTION.headers)(scope, receive, send)
 
 
-def _patterns_of(app: Any, prefix: str, reject: ASGIApp) -> Iterator[_RoutePattern]:
+def _patterns_of(app: Any, prefix: str, reject: ASGIApp, serve: ASGIApp) -> Iterator[_RoutePattern]:
     """Yield an application's routes in order. One that isn't built on Starlette has none."""
     while app is not None and not hasattr(app, "routes"):
         app = getattr(app, "app", None)  # Look inside middleware.
@@ -108,15 +111,18 @@ def _patterns_of(app: Any, prefix: str, reject: ASGIApp) -> Iterator[_RoutePatte
         original = getattr(route, "original_route", route)
         if isinstance(original, Route):
             methods = route.methods or METHODS
+            limited = limit_threads(route, serve, reject)
             yield _RoutePattern(
-                route.path_regex, methods, original.path, prefix + route.path, reject
+                route.path_regex, methods, original.path, prefix + route.path, reject, limited
             )
         elif isinstance(original, Mount):
-            children = list(_patterns_of(route.app, prefix + route.path, reject))
-            yield _RoutePattern(route.path_regex, METHODS, "", "", reject, children)
+            children = list(_patterns_of(route.app, prefix + route.path, reject, serve))
+            yield _RoutePattern(route.path_regex, METHODS, "", "", reject, serve, children)
         elif isinstance(original, Host):
-            children = list(_patterns_of(route.app, prefix + route.host, reject))
-            yield _RoutePattern(route.host_regex, METHODS, "", "", reject, children, is_host=True)
+            children = list(_patterns_of(route.app, prefix + route.host, reject, serve))
+            yield _RoutePattern(
+                route.host_regex, METHODS, "", "", reject, serve, children, is_host=True
+            )
 
 
 def _find(
