@@ -487,7 +487,7 @@ class LoadShedder:
         if is_harmful and not self._may_share_queue(last.end):
             # The limit hasn't made requests quicker, so they weren't waiting for each other: a
             # dependency has slowed down. If we kept the old latency as the usual one, we would take
-            # the next rounds for a queue again, and shed a healthy endpoint for good.
+            # the next rounds for a queue again, and shed a healthy endpoint forever.
             self._usual = _latency(recent)
         if has_drained or is_harmful:
             self._proven_throughput = 0.0

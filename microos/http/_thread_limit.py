@@ -29,6 +29,7 @@ from typing import Any
 import anyio
 from anyio.lowlevel import RunVar
 
+from microos._kernel.execution.portal.anyio_threads import resize_listeners
 from microos.trace._web import SHED_SCOPE_KEY, Message
 
 WAITING_MAX = 4096
@@ -85,7 +86,7 @@ class _Place:
             self._line.advance()
 
     def leave(self) -> None:
-        """Give up the place for good."""
+        """Give up the place permanently."""
         self._needs_threads = False
         self._release()
 
@@ -114,6 +115,15 @@ class _Place:
 
 _line: RunVar[_Line] = RunVar("microos_thread_line")
 _place: ContextVar[_Place | None] = ContextVar("place", default=None)
+
+
+def _use_new_threads() -> None:
+    """A request that waits for a lock adds a thread, so that it doesn't hold up the line."""
+    if line := _line.get(None):
+        line.advance()
+
+
+resize_listeners.append(_use_new_threads)
 
 
 def limit_threads(route: Any, app: Any, reject: Any) -> Any:

@@ -7,13 +7,16 @@ were all waiting for a lock, the request that holds it could never get one for i
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
 
 from microos.errors import OverloadedError
 
 THREADS_MAX = 1000
+
+resize_listeners: list[Callable[[], None]] = []
+"""These are called in the event loop whose pool we have resized."""
 
 
 @contextmanager
@@ -45,6 +48,8 @@ def _change_limit(change: int) -> bool:
                 reason="shed",
             )
         limiter.total_tokens += change
+        for listener in resize_listeners:
+            listener()
 
     with suppress(RuntimeError):  # This isn't one of AnyIO's threads, or its loop has ended.
         import_module("anyio.from_thread").run_sync(in_event_loop)
