@@ -319,10 +319,11 @@ class LoadShedder:
 
         # Timeouts keep the backlog from growing, so the test below would miss such a queue. But one
         # stall also times out many requests at once, and then it is over. A batch job that we
-        # refused would fail one item after the other in no time. The requests that a stall has
-        # delayed all end within one budget, so only timeouts that go on for longer show a queue.
-        is_lasting = last.end > self._late_since + self._budget
-        if is_lasting and self._is_timing_out() and last.longest > LATE_SHARE * budget:
+        # refused would fail one item after the other in no time. Its backlog stays the same, and
+        # the requests that the stall has delayed all end within one budget.
+        has_grown = self.running > self._rounds[0].backlog + 1
+        may_be_stall = not has_grown and last.end <= self._late_since + self._budget
+        if not may_be_stall and self._is_timing_out() and last.longest > LATE_SHARE * budget:
             return True
 
         # The backlog that this request met includes those that ended before we saw it.
