@@ -127,7 +127,7 @@ class Exports:
         if action == "call":
             return await self._serve_call(peer, _decode_call(body))
         if action == SOCKET:
-            return b""  # This only asks whether the credential is valid.
+            return peer.name.encode()  # This only asks whose credential it is.
         if action == "catalog":
             return encode(self._describe(peer, _decode_catalog(body)))
         if action == "events":

@@ -14,6 +14,7 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
+from microos._base.security.access import EXPORT_SERVICE
 from microos._base.task_pool import TaskPool
 from microos._kernel.kernel import Kernel
 from microos._peering.exports import Exports, rejection
@@ -31,6 +32,7 @@ from microos.errors import (
     OverloadedError,
     RejectedError,
     RemoteProtocolError,
+    UnauthorizedError,
     UnavailableError,
     UncertainError,
 )
@@ -68,7 +70,7 @@ class PeeringServer:
     async def respond(self, action: str, authorization: str, body: bytes) -> tuple[int, bytes]:
         """Return the status and the body of the response to a POST.
 
-        The action `SOCKET` does nothing, and succeeds if the caller may open a socket.
+        The action `SOCKET` only returns the name of the caller's account, if it may connect.
         """
         if action == "call":
             return OUTDATED
@@ -242,6 +244,10 @@ class _ServedSocket:
         # Polls must get through, or large calls would take the peering down.
         is_large = first.size > PART_MAX
         if is_large:
+            # Only a call can be this large, and its service is named in the unread body.
+            peer = self._exports.identify(self._authorization)
+            if peer and not any(scope.startswith(EXPORT_SERVICE) for scope in peer.scopes):
+                return rejection(UnauthorizedError("no service is exported to this credential"))
             held = sum([each._request_bytes for each in self._siblings])
             if held + first.size > limits.PEERING_BYTES_MAX:
                 message = "this credential has too many large requests in progress"

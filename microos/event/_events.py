@@ -16,6 +16,7 @@ from typing import Any, TypeVar, overload
 from microos._base import limits
 from microos._base.arguments import require_count, require_seconds, require_str
 from microos._base.exceptions import MultiStepChange
+from microos._base.security.access import ADMIN
 from microos._base.values import UNTYPED
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
@@ -458,20 +459,34 @@ class Events(Handle):
         Raises:
             TypeError, ValueError: If an argument is invalid. Nothing is changed.
             RejectedError: If you set a quota on a topic that is stored in Kafka.
-            UnauthorizedError: If a change requires the scope `microos:event:write`, and the caller
-                lacks it.
+            UnauthorizedError: If the caller lacks the scope `microos:event:write`. Once there is an
+                authorization policy, values that differ from the current ones need `microos:admin`.
             NoQuorumError: If there is no leader, so nothing was changed.
             UncertainError: If the change may or may not have been applied.
         """
         command = _retention_command(seconds, size, quotas or {})
         if command != SetRetention():  # An empty command only reads the policy.
-            command.authorize(self._access)
+            self._access.require_scope("event.retention", "microos:event:write")
+            for topic in command.quotas:
+                self._access.protect_internal("event.write", topic)
         if self._broker is not None and any(map(is_broker_topic, command.quotas)):
             raise RejectedError(
                 f"event.backend: topic quotas are not supported by {self._broker.name}; configure "
                 "the topic's retention there instead"
             )
-        return await self._parts.publisher.set_retention(command, timeout=timeout)
+
+        publisher = self._parts.publisher
+        if command != SetRetention() and self._access.mode != "off":
+            # A quota that its own publisher could lift would protect nobody, so a change takes an
+            # administrator. An application may still repeat the current values whenever it starts.
+            clock = self._kernel.runtime.clock
+            deadline = clock.now() + timeout
+            current = await publisher.set_retention(SetRetention(), timeout=timeout)
+            if current._changed(command) == current:
+                return current
+            self._access.require_scope("event.retention", ADMIN)
+            timeout = max(0.0, deadline - clock.now())
+        return await publisher.set_retention(command, timeout=timeout)
 
 
 def _retention_command(

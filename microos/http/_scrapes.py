@@ -52,7 +52,7 @@ def scrape_cluster(
         caller.wait_for(_load_policy(caller, timeout))
     if caller.access.mode == "enforce":
         _require_authorization_header(headers)
-        caller.token = authenticate(scope, get_node)
+        caller.token = authenticate(scope, get_node).token
         caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
 
     is_from_prometheus = TIMEOUT_HEADER in headers

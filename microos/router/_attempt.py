@@ -46,7 +46,7 @@ from microos.rpc.messages import LoadReport
 SAMPLE_INTERVAL = 0.001
 """Seconds between updates of the load estimates, while responses keep arriving faster than that."""
 
-Evidence = Literal["works", "fails", "mismatch", "unavailable", "lost", "overloaded"]
+Evidence = Literal["works", "fails", "mismatch", "unavailable", "lost"]
 
 UPSTREAM_ERRORS = (NoQuorumError, NoMemberError, CircuitOpenError)
 """Handler errors caused by other nodes, such as a key's replicas or a downstream service."""
@@ -181,8 +181,6 @@ class RoutedAttempt(msgspec.Struct, eq=False):
             for each in self._endpoint.service.places.get(self._candidate.place, ()):
                 self._endpoint.overloaded[each.node_id] = self._backlog
         self.record_duration(error, now)
-        for split in self._endpoint.service.splits:
-            self._count_for_version(split, "overloaded")
 
     def excuse(self, now: float, error: BaseException | None = None) -> None:
         """Record that the caller is at fault, so that no later outcome counts for anything."""
@@ -350,8 +348,6 @@ class RoutedAttempt(msgspec.Struct, eq=False):
         tally = split.tally(endpoint.function, rule)
         if evidence == "lost":
             tally.has_lost_calls = True
-        elif evidence == "overloaded":
-            tally.shed += 1
         elif evidence != "works":
             tally.add_failure(None, is_mismatch=evidence == "mismatch")  # No key is to blame.
         else:
@@ -406,6 +402,8 @@ def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
         return "works"
     if isinstance(error, OverloadedError):
         return None  # No handler ran.
+    if is_overload(error):
+        return None  # One of the handler's own calls was shed, which a visitor can bring about.
     if is_mismatch(error, endpoint):
         return "mismatch"
     if outcome_of(error) != FAILED:

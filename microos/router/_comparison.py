@@ -46,8 +46,6 @@ class Tally(msgspec.Struct, array_like=True):
     """How many of the failures each affinity key may be to blame for, by hash."""
     has_lost_calls: bool = False
     """Whether calls were also lost with their connection. They aren't among the `failures`."""
-    shed: _Count = 0
-    """The calls that were shed or timed out in a queue. They aren't among the `calls`."""
 
     @property
     def calls(self) -> int:
@@ -75,7 +73,6 @@ class Tally(msgspec.Struct, array_like=True):
         self.successes += other.successes
         self.failures += other.failures
         self.mismatches += other.mismatches
-        self.shed += other.shed
         self.has_lost_calls |= other.has_lost_calls
 
 

@@ -10,6 +10,9 @@ Only calls that chance has assigned to a version are evidence. Input that fails 
 raises the failure rates of all versions alike, whoever sends it. Calls that follow their key don't
 count, because someone who has found a few of the canary's keys could fail as many of its calls as
 they liked. When a canary looks broken, `RoutedEndpoint.select` assigns those at random too.
+
+Overload is no evidence either. Slow calls with the canary's keys fill its queue, and it then sheds
+other people's calls too, however they were assigned.
 """
 
 from __future__ import annotations
@@ -24,12 +27,6 @@ from microos.router._comparison import Comparison, Tally
 
 SIGNIFICANCE = 1e-8
 """The p-value that rolls a version back. A healthy canary may be tested every second for days."""
-
-SHEDDING_INTERVALS = 5
-"""A version's shed calls count as failures once it alone has shed in this many intervals.
-
-In a spike, one version is always the first to shed. Rolling it back would take capacity away.
-"""
 
 ALL_ENDPOINTS = ""
 
@@ -57,9 +54,6 @@ class CanaryAnalysis:
         self._rule = rule
         self._comparisons: dict[str, Comparison] = {}
         """The open comparisons, keyed by function name."""
-        self._shedding_intervals = 0
-        self._shedding: dict[str, Comparison] = {}
-        """Like `_comparisons`, but of the calls that were shed since another version last shed."""
         self.verdict: Rollback | None = None
         """Why the canary must be rolled back, once that is clear."""
 
@@ -69,13 +63,7 @@ class CanaryAnalysis:
         Args:
             oldest_version: The service's established version, if its number reveals it.
         """
-        intervals = self._merge(callers)
-        # If the established version is full, the canary could hardly take all of its calls.
-        is_established = self._rule == oldest_version if oldest_version else self._share > 0.5
-        if not is_established:
-            self._compare_shedding(intervals)
-
-        for function, interval in intervals.items():
+        for function, interval in self._merge(callers).items():
             # A killed worker takes all of its calls with it, but that is only one mishap.
             interval.own.failures += interval.own.has_lost_calls
             interval.peers.failures += interval.peers.has_lost_calls
@@ -96,38 +84,6 @@ class CanaryAnalysis:
                 return
             if comparison.is_cleared():
                 del self._comparisons[function]
-
-    def _compare_shedding(self, intervals: dict[str, Comparison]) -> None:
-        """Reach a verdict if this version keeps shedding calls while the others shed none.
-
-        `intervals` has the latest poll's outcomes by function, which add up in `_shedding`. A
-        verdict takes `SHEDDING_INTERVALS` polls with shed calls, and a significant difference.
-        """
-        overall = intervals[ALL_ENDPOINTS]
-        if overall.peers.shed:
-            self._shedding_intervals = 0
-        elif overall.own.shed:
-            self._shedding_intervals += 1
-        elif overall.own.successes:  # Brief spikes mustn't add up over the days.
-            self._shedding_intervals = max(0, self._shedding_intervals - 1)
-        if not self._shedding_intervals:
-            self._shedding.clear()
-            return
-        is_lasting = self._shedding_intervals >= SHEDDING_INTERVALS
-
-        for function, interval in intervals.items():
-            if interval.own.shed and len(self._shedding) < limits.ROUTER_ENDPOINTS:
-                self._shedding.setdefault(function, Comparison())
-            comparison = self._shedding.get(function)
-            if comparison is None:
-                continue
-            own = comparison.own
-            # Count shed calls as the only failures, so that the test for failure rates applies.
-            own.add(Tally(interval.own.calls, failures=interval.own.shed))
-            comparison.peers.add(interval.peers)
-            if is_lasting and interval.own.shed and comparison.is_worse(SIGNIFICANCE):
-                self.verdict = Rollback(self._split, self._rule, function, own, comparison.peers)
-                return
 
     def _would_promote_canary(self, own: Tally) -> bool:
         """Return whether rolling back the oldest version would be a rash move to a newer one.

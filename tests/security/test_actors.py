@@ -137,7 +137,7 @@ def test_retention_cannot_delete_the_events_of_a_denied_topic() -> None:
         await orders.auth.policy.set_mode("enforce")
 
         with on_behalf_of(Actor(ann)):
-            await orders.events.retention(quotas={"order.placed": 10**6})
+            await rejected(orders.events.retention(quotas={"order.placed": 10**6}))
             await rejected(orders.events.retention(quotas={"salary.paid": 1}))
             await rejected(orders.events.retention(seconds=1))
 

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 import pytest
 
 from microos import Node, Service
-from microos._base.security.access import ADMIN, Actor, Identity, on_behalf_of
+from microos._base.security.access import ADMIN, Actor, ActorKind, Identity, on_behalf_of
 from microos.errors import RejectedError
 from tests.support.access import denied, new_identity
 from tests.support.scenarios.auth import CHALLENGE, REDIRECT, SETTINGS, WEB
@@ -59,6 +59,36 @@ def test_scopes_are_required_even_while_the_policy_is_off() -> None:
                     "web", "web", scopes=["read"], redirect=REDIRECT, challenge=CHALLENGE
                 ),
             )
+
+    run_cluster(scenario, 1, settings=SETTINGS)
+
+
+@pytest.mark.parametrize("has_data_rules", [False, True])
+@pytest.mark.parametrize("kind", ["http", "command", "application"])
+def test_only_an_administrator_changes_a_quota(kind: ActorKind, has_data_rules: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        retention = node.events.retention
+        before = await retention(seconds=60, size=10**7, quotas={"sensor.read": 10**6})
+        root = await new_identity(node, "root", ADMIN)
+        sensor = await new_identity(node, "sensor", "microos:event:write")
+        if has_data_rules:
+            await node.auth.policy.allow("event.write/sensor.*")
+        await node.auth.policy.set_mode("enforce")
+
+        with on_behalf_of(Actor(sensor, kind=kind)):
+            await denied(
+                retention(quotas={"sensor.read": 0}),
+                retention(quotas={"sensor.read": 10**7}),
+                retention(quotas={"sensor.invented": 1}),
+                retention(size=10**9),
+                retention(seconds=1),
+            )
+            # This is what an application does if it declares its retention whenever it starts.
+            assert await retention(seconds=60, quotas={"sensor.read": 10**6}) == before
+        with on_behalf_of(Actor(root, kind=kind)):
+            assert (await retention(quotas={"sensor.read": 0})).quotas == {}
 
     run_cluster(scenario, 1, settings=SETTINGS)
 

@@ -107,6 +107,18 @@ def run(seed: int, attack: Callable[[testing.Cluster, Connect], Awaitable[None]]
     scenario()
 
 
+def test_a_credential_without_services_cannot_send_a_large_body(seed: int) -> None:
+    async def attack(nodes: testing.Cluster, connect: Connect) -> None:
+        export = await nodes.ask(0, "peering.export", name="reader", topics=["order.*"])
+        importer = Importer(nodes, export["credential"])
+
+        await importer.send(BodyPart(0, "call", LARGE, 0, b"x"), poll(1))
+
+        assert await importer.statuses() == {0: 403, 1: 200}
+
+    run(seed, attack)
+
+
 def test_unfinished_requests_are_limited_in_total(seed: int) -> None:
     async def attack(nodes: testing.Cluster, connect: Connect) -> None:
         hoarders = [connect() for _ in range(limits.PEERING_BYTES_MAX // LARGE)]

@@ -125,7 +125,7 @@ class AdminOperation:
     is_absent: Callable[[Any], bool] = lambda result: result is None
     """A predicate that identifies "not found" results, which the HTTP API reports as 404."""
     readers: int = 8
-    """The maximum number of HTTP clients that can read the operation's stream concurrently."""
+    """The maximum number of open HTTP streams of this operation. One account gets half."""
     is_traffic: bool = False
     """Whether applications send this in bulk, so that the HTTP API sheds it under overload."""
     has_envelope: bool = True

@@ -33,18 +33,19 @@ from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.web.endpoint import (
-    BODY_MAX,
+    BODIES_MAX,
     READ_TIMEOUT,
     ApiRequest,
     HttpBinding,
     OperationEndpoint,
     bindings,
 )
-from microos._node.web.guard import authenticate, check_scope, log_in_owner
+from microos._node.web.guard import authenticate, log_in_owner
 from microos._node.web.listener import BACKLOG
 from microos._node.web.pages import Console
 from microos._node.web.responses import HEADERS, REQUEST_ERRORS, RawResponse, error_response
-from microos.errors import LimitError, MicroosError, RejectedError
+from microos._node.web.shares import Shares
+from microos.errors import MicroosError, RejectedError
 
 API = "/api/v1"
 
@@ -124,6 +125,8 @@ class _ConsoleServer(ThreadingTCPServer):
         ]
         self.is_closed = False
         self.anonymous = _AnonymousConnections()
+        self.authenticated = Shares("connections", CONNECTIONS_MAX - ANONYMOUS_MAX)
+        self.bodies = Shares("bytes of request bodies", BODIES_MAX)
         self._connections: set[socket.socket] = set()
         self._clock = features_of(node).kernel.runtime.clock
 
@@ -224,11 +227,25 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
         # Everything else is an API request.
         route, path_parameters = self._find_api_route(path)
-        request = self._authenticated_request(route.binding, path, path_parameters, query)
-        if route.binding.is_event_stream:
-            self._stream(route.endpoint, request)
-            return None
-        return route.endpoint.respond(request)
+        credential = authenticate(self._scope(), lambda: server.node)
+        request = ApiRequest(
+            method=self.command,
+            path=path.removeprefix(API),
+            token=credential.token,
+            headers={name.lower(): value for name, value in self.headers.items()},
+            names=path_parameters,
+            query=dict(parse_qsl(query, keep_blank_values=True)),
+        )
+        route.endpoint.admit(request, credential)
+
+        caller = credential.caller
+        size = route.binding.body_size({"content-length": "0", **request.headers})
+        with server.authenticated.holding(caller), server.bodies.holding(caller, size):
+            server.anonymous.discard(self.connection)
+            if route.binding.is_event_stream:
+                self._stream(route.endpoint, request)
+                return None
+            return route.endpoint.respond(request._replace(body=self.rfile.read(size)))
 
     def _find_api_route(self, path: str) -> tuple[_ApiRoute, dict[str, str]]:
         """Return the request's route and the parameters in its path, or raise `RejectedError`."""
@@ -236,23 +253,6 @@ class _RequestHandler(BaseHTTPRequestHandler):
             if route.binding.method == self.command and (match := route.pattern.fullmatch(path)):
                 return route, match.groupdict()
         raise RejectedError(f"{self.command} {path}: no such endpoint", reason="unknown_endpoint")
-
-    def _authenticated_request(
-        self, binding: HttpBinding, path: str, names: dict[str, str], query: str
-    ) -> ApiRequest:
-        """Authenticate the request, and only then read its body."""
-        token = authenticate(self._scope(), lambda: self.server.node)
-        check_scope(token, binding.operation.scope)
-        self.server.anonymous.discard(self.connection)
-        return ApiRequest(
-            method=self.command,
-            path=path.removeprefix(API),
-            token=token,
-            headers={name.lower(): value for name, value in self.headers.items()},
-            names=names,
-            query=dict(parse_qsl(query, keep_blank_values=True)),
-            body=self._body(binding),
-        )
 
     def _scope(self) -> dict[str, Any]:
         """Return the parts of an ASGI scope that the guard looks at."""
@@ -266,12 +266,6 @@ class _RequestHandler(BaseHTTPRequestHandler):
                 (encode(name.lower()), encode(text)) for name, text in self.headers.items()
             ],
         }
-
-    def _body(self, binding: HttpBinding) -> bytes:
-        size = int(self.headers.get("content-length", 0)) if binding.has_body else 0
-        if not 0 <= size <= BODY_MAX:
-            raise LimitError(f"the request body exceeds {BODY_MAX} bytes")
-        return self.rfile.read(size)
 
     def _stream(self, endpoint: OperationEndpoint, request: ApiRequest) -> None:
         reader = endpoint.subscribe(request)

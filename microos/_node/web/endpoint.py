@@ -31,7 +31,7 @@ import trio
 from microos._base.codec import DECODE_ERRORS
 from microos._base.extras import missing_extra
 from microos._base.limits import MIB
-from microos._base.security.access import OWNER_NAME, Actor, ActorKind
+from microos._base.security.access import OWNER_NAME, Actor, ActorKind, on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.admin.cluster_view import current_members, milliseconds
@@ -40,7 +40,7 @@ from microos._node.admin.parameters import UnixTime
 from microos._node.admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._node.web.guard import OWNER, check_scope
+from microos._node.web.guard import OWNER, ApiCredential, check_scope
 from microos._node.web.responses import (
     HEADERS,
     MissingNode,
@@ -51,7 +51,7 @@ from microos._node.web.responses import (
     error_response,
     json_response,
 )
-from microos.errors import ConflictError, RejectedError
+from microos.errors import ConflictError, LimitError, RejectedError
 from microos.event import _cloud_events as cloudevents
 
 T = TypeVar("T")
@@ -65,6 +65,9 @@ WRITE_TIMEOUT = 5.0
 
 BODY_MAX = 2 * MIB
 """The maximum size of a request body, large enough for a base64-encoded event of 1 MiB."""
+
+BODIES_MAX = 8 * BODY_MAX
+"""The combined size of the bodies of all requests in progress. Decoding can multiply it by 40."""
 
 STREAM_BUFFER = 16
 """The number of items buffered for a slow reader before backpressure is applied to the
@@ -103,6 +106,13 @@ class HttpBinding:
     def takes_idempotency_key(self) -> bool:
         return "idempotency_key" in self.operation.parameters
 
+    def body_size(self, headers: Mapping[str, str]) -> int:
+        """Return how many bytes to reserve for a request's body, or raise `LimitError`."""
+        size = int(headers.get("content-length", BODY_MAX)) if self.has_body else 0
+        if not 0 <= size <= BODY_MAX:
+            raise LimitError(f"the request body exceeds {BODY_MAX} bytes")
+        return size
+
     def version_reader(self) -> AdminOperation | None:
         """Return the GET operation for this path, if the path supports conditional writes."""
         siblings = {each.method: each for each in bindings() if each.path == self.path}
@@ -122,7 +132,7 @@ class ApiRequest(NamedTuple):
     method: str
     path: str
     token: str
-    """The result of `_guard.authenticate`."""
+    """See `guard.ApiCredential`."""
     headers: Mapping[str, str]
     names: Mapping[str, str]
     """The path parameters, still percent-encoded."""
@@ -170,6 +180,17 @@ class HttpCaller(AdminCaller):
             )
         return who
 
+    def check_scope_early(
+        self, operation: AdminOperation, names: Arguments, credential: ApiCredential
+    ) -> None:
+        """Raise what `authorize` would if the path already shows that. Any thread may call this."""
+        scope = operation.required_scope(names)
+        check_scope(self.token, scope)
+        with on_behalf_of(Actor(credential.identity, kind=self._kind())):
+            # Ask first, so that a denial that isn't enforced is only reported by `authorize`.
+            if not self.access.has_scope(operation.resource, scope):
+                self.access.require_scope(operation.resource, scope)
+
     def _kind(self) -> ActorKind:
         if self.token != OWNER:
             return "http" if self.token else "console"
@@ -187,7 +208,7 @@ class HttpCaller(AdminCaller):
 
 
 class OperationEndpoint:
-    """Handles the HTTP requests for one operation. Public methods must run in a worker thread."""
+    """Handles the HTTP requests for one operation. Only `admit` may run in an event loop."""
 
     def __init__(self, binding: HttpBinding, get_node: Callable[[], Node]) -> None:
         self._binding = binding
@@ -195,6 +216,17 @@ class OperationEndpoint:
         self._version_reader = binding.version_reader()
         """The path's GET operation, or None unless the path supports conditional writes."""
         self._get_node = get_node
+
+    def admit(self, request: ApiRequest, credential: ApiCredential) -> None:
+        """Raise `UnauthorizedError` unless the caller has the scope. Call this before all else.
+
+        Anyone who can sign up has a token. If we read and decoded their requests before denying
+        them, a few dozen would fill the node's memory. The body may name a resource that needs
+        more rights, so the operation is authorized again when it runs.
+        """
+        names = {name: unquote(value) for name, value in request.names.items()}
+        caller = HttpCaller.from_request(self._get_node(), request)
+        caller.check_scope_early(self._operation, names, credential)
 
     def respond(self, request: ApiRequest) -> RawResponse:
         try:

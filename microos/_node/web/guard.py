@@ -27,10 +27,12 @@ from base64 import b64decode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from hmac import compare_digest
-from typing import Any
+from typing import Any, NamedTuple
 
-from microos._base.networks import parse_ip
+from microos._base.networks import client_of, parse_ip
+from microos._base.security.access import Identity
 from microos._base.security.console_logins import SESSION_PREFIX
+from microos._base.security.web_request import RequestSender, peer_of
 from microos._base.telemetry.log_record import LogRecord, log_event
 from microos._base.types import parse_address
 from microos._kernel.execution.portal.proxy import handle_of
@@ -41,17 +43,59 @@ from microos.errors import UnauthorizedError
 from microos.log._output import log_node_event
 
 OWNER = "owner"
-"""What `authenticate` returns for the owner's session. An access token always contains dots."""
+"""The `token` of the owner's session. An access token always contains dots."""
 
 NO_ACCOUNT = ""
-"""What `authenticate` returns for the node token, which belongs to no account."""
+"""The `token` that stands for the node token, which belongs to no account."""
 
 FORWARDED = (b"forwarded", b"via", b"x-real-ip")
 """Headers that reveal a proxy, in addition to any that start with `x-forwarded-`."""
 
 
-def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
-    """Return the request's verified access token, or else `OWNER` or `NO_ACCOUNT`.
+class ApiCredential(NamedTuple):
+    """What a request has proved about its sender."""
+
+    token: str
+    """A verified access token, or else `OWNER` or `NO_ACCOUNT`."""
+    identity: Identity | None = None
+
+    @property
+    def caller(self) -> str:
+        """Whose share of the API's pools the request uses (`shares.py`)."""
+        if self.identity is not None:
+            return account_caller(self.identity.name)
+        return "the node's owner" if self.token == OWNER else "the node's token"
+
+
+def account_caller(name: str) -> str:
+    return f"the account {name!r}"
+
+
+def presumed_caller(scope: Mapping[str, Any], node: Any) -> str:
+    """Return whose share a request uses until it is authenticated. This never blocks.
+
+    That is its address, unless we have verified its token before. Otherwise, a flood through a
+    proxy would use up the share of everyone behind it.
+
+    Args:
+        node: The `microos.blocking` node, or None if it isn't open.
+    """
+    address = peer_of(scope)
+    if isinstance(handle := handle_of(node), Node):
+        kernel = features_of(handle).kernel
+        _, token = _credentials_of(scope)
+        if identity := kernel.access.authority.cached_identity(token.decode("latin-1")):
+            return account_caller(identity.name)
+        address = RequestSender.of(scope).client(kernel.settings.http.trusted_proxies)
+    return address_caller(address)
+
+
+def address_caller(address: str) -> str:
+    return f"the address {client_of(address)}"
+
+
+def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> ApiCredential:
+    """Verify a request's token, and return whose it is.
 
     Args:
         scope: The request's ASGI scope.
@@ -66,8 +110,7 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
     if is_access_token:
         _reject_cross_site_write(scope)
         access_token = token.decode("latin-1")
-        get_node().auth.verify(access_token)  # This raises unless the token is valid.
-        return access_token
+        return ApiCredential(access_token, get_node().auth.verify(access_token))
 
     # The two other kinds of token are only valid on this machine.
     _require_local_client(scope)
@@ -77,9 +120,9 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> str:
         _reject_cross_site_write(scope)  # Unlike the node's token, a session can make changes.
 
     if is_session_token and _is_open_session(node, token):
-        return OWNER
+        return ApiCredential(OWNER)
     if _is_node_token(node, token):
-        return NO_ACCOUNT
+        return ApiCredential(NO_ACCOUNT)
     raise UnauthorizedError(
         "the API requires the node's token or an access token; open the URL printed by "
         "`microos console`, or send an access token as `Authorization: Bearer TOKEN`",

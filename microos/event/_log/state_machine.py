@@ -26,7 +26,6 @@ import msgspec
 
 from microos._base import limits
 from microos._base.hashing import xxh3
-from microos._base.security.access import ADMIN, Authorizer
 from microos._base.types import SessionId, pack_position
 from microos._kernel.consensus.retention import ClockReading, ClockTime, RetentionClock
 from microos.errors import ConflictError, LimitError, OverloadedError
@@ -71,13 +70,6 @@ class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
     size: _Number | None = None
     quotas: dict[str, _Number] = {}
     """Topics that aren't listed keep their current quota. A value of 0 removes the quota."""
-
-    def authorize(self, access: Authorizer) -> None:
-        """Raise `UnauthorizedError` unless the actor may delete the events that this affects."""
-        affects_all = access.guards_data and (self.seconds, self.size) != (None, None)
-        access.require_scope("event.retention", ADMIN if affects_all else "microos:event:write")
-        for topic in self.quotas:
-            access.require("event.write", topic)
 
 
 class Retention(msgspec.Struct, frozen=True, array_like=True):

@@ -368,7 +368,7 @@ def test_new_log_lines_are_sent_to_a_limited_number_of_readers(
     with ExitStack() as readers:
         tails = [
             readers.enter_context(opened(url, "logs/tail"))
-            for _ in range(operations()["logs.tail"].readers)
+            for _ in range(operations()["logs.tail"].readers // 2)
         ]
         with pytest.raises(urllib.error.HTTPError, match="429"):
             opened(url, "logs/tail")

@@ -35,6 +35,7 @@ from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError
 from microos.http import _application as application
 from microos.http import _oauth as oauth
+from microos.http import _pools as pools
 from microos.http import create_app
 from tests.support.processes import CLUSTER, Processes, eventually
 
@@ -487,22 +488,22 @@ def test_one_client_cannot_keep_others_from_logging_in() -> None:
         return await asyncio.gather(*tasks)
 
     *attacker, other = asyncio.run(main())
-    assert (attacker.count(200), other) == (application.LOGINS_PER_CLIENT, 200)
-    assert not logins._pending
+    share = (application.LOGINS_MAX + application.LOGINS_WAITING) // 2
+    assert (attacker.count(200), attacker.count(429), other) == (share, 100 - share, 200)
 
 
 def test_a_request_does_not_run_long_after_it_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(application, "QUEUE_TIMEOUT", 0.01)
-    threads, release, ran = application.SlowRequestThreads(1, 1), threading.Event(), list[str]()
+    monkeypatch.setattr(pools, "QUEUE_TIMEOUT", 0.01)
+    threads, release, ran = pools.RequestThreads("threads", 1, 1), threading.Event(), list[str]()
 
     async def main() -> None:
-        first = asyncio.create_task(threads.run(release.wait))
+        first = asyncio.create_task(threads.run("ann", release.wait))
         await asyncio.sleep(0)
         with pytest.raises(OverloadedError):
-            await threads.run(lambda: ran.append("late"))
+            await threads.run("ann", lambda: ran.append("late"))
         release.set()
         await first
-        await threads.run(lambda: ran.append("next"))
+        await threads.run("ann", lambda: ran.append("next"))
 
     asyncio.run(main())
     assert ran == ["next"]

@@ -13,9 +13,7 @@ import microos
 from microos import Service
 from microos.errors import MicroosError, OverloadedError, RemoteError, root_cause
 from microos.router._breaker import CircuitStateChanged
-from microos.router._comparison import Tally
 from microos.router._outliers import InstanceEjected
-from microos.router._rollback import CanaryAnalysis
 from tests.support.log_events import is_logged
 from tests.support.scenarios.limits import USE, known
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -101,25 +99,16 @@ def test_instances_that_all_shed_stay_busy_and_recover_at_once(shares: dict[str,
     run_cluster(scenario, 3, services=Api({1: 0.1, 2: 0.1}))
 
 
-def test_a_canary_that_alone_sheds_is_rolled_back() -> None:
+def test_a_canary_that_alone_sheds_is_kept() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 2)
         await cluster[0].routes.split("api", {"2": 0.5})
 
         await offer(cluster, 500, seconds=10.0)
 
-        assert cluster[0].routes.all() == {"api": {"2": 0.0}}
+        assert cluster[0].routes.all() == {"api": {"2": 0.5}}
 
     run_cluster(scenario, 3, services=Api({1: 0.001, 2: 0.1}))
-
-
-def test_a_canary_that_is_merely_the_first_to_shed_is_kept() -> None:
-    analysis = CanaryAnalysis("api", "2", share=0.5)
-
-    for shed_by_others in [0, 0, 0] + [5] * 20:
-        analysis.add([{"use": {"2": Tally(100, shed=200), "": Tally(300, shed=shed_by_others)}}])
-
-    assert analysis.verdict is None
 
 
 @pytest.mark.guarantee("calls", "Overloaded instances")

@@ -529,7 +529,8 @@ async def set_retention(
 ) -> RetentionPolicy:
     """Show or change the retention policy.
 
-    Without options, the command prints the current policy.
+    Without options, the command prints the current policy. Once there is an authorization policy,
+    a change requires the scope `microos:admin`.
 
     Args:
         seconds: Delete events that are older than this duration.
