@@ -36,13 +36,13 @@ running: list[None] = []
 
 
 @shop.rpc(timeout=30.0)
-async def wait() -> None:
+def wait() -> None:
     running.append(None)
-    await until(may_return.is_set)
+    may_return.wait(TIMEOUT)
 
 
 @shop.rpc
-async def ping() -> None:
+def ping() -> None:
     pass
 
 
@@ -284,6 +284,6 @@ def test_an_account_gets_half_of_the_connections(
         requests = [await send(line, greedy, size=2).started() for _ in range(6)]
 
         assert [each.status >= 400 for each in requests] == [False] * 4 + [True] * 2
-        assert await send("GET /api/v1/members", log_in("bob")).result() == 200
+        assert await send("GET /api/v1/locks", log_in("bob")).result() == 200
 
     run(node, scenario)

@@ -31,7 +31,7 @@ import trio
 from microos._base.codec import DECODE_ERRORS
 from microos._base.extras import missing_extra
 from microos._base.limits import MIB
-from microos._base.security.access import OWNER_NAME, Actor, ActorKind, on_behalf_of
+from microos._base.security.access import OWNER_NAME, Actor, ActorKind, Identity, on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.admin.cluster_view import current_members, milliseconds
@@ -180,16 +180,12 @@ class HttpCaller(AdminCaller):
             )
         return who
 
-    def check_scope_early(
-        self, operation: AdminOperation, names: Arguments, credential: ApiCredential
-    ) -> None:
-        """Raise what `authorize` would if the path already shows that. Any thread may call this."""
-        scope = operation.required_scope(names)
-        check_scope(self.token, scope)
-        with on_behalf_of(Actor(credential.identity, kind=self._kind())):
+    def require_scope(self, resource: str, scope: str, identity: Identity | None) -> None:
+        """Deny what `authorize` would for lack of a scope. This works in any thread, at once."""
+        with on_behalf_of(Actor(identity, kind=self._kind())):
             # Ask first, so that a denial that isn't enforced is only reported by `authorize`.
-            if not self.access.has_scope(operation.resource, scope):
-                self.access.require_scope(operation.resource, scope)
+            if not self.access.has_scope(resource, scope):
+                self.access.require_scope(resource, scope)
 
     def _kind(self) -> ActorKind:
         if self.token != OWNER:
@@ -225,8 +221,10 @@ class OperationEndpoint:
         more rights, so the operation is authorized again when it runs.
         """
         names = {name: unquote(value) for name, value in request.names.items()}
+        scope = self._operation.required_scope(names)
+        check_scope(credential.token, scope)
         caller = HttpCaller.from_request(self._get_node(), request)
-        caller.check_scope_early(self._operation, names, credential)
+        caller.require_scope(self._operation.resource, scope, credential.identity)
 
     def respond(self, request: ApiRequest) -> RawResponse:
         try:

@@ -13,7 +13,7 @@ from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Scope
 
 from microos._base.security.access import Identity
-from microos._node.web.endpoint import bindings
+from microos._node.web.endpoint import OperationEndpoint, bindings
 from microos.http import create_app
 
 TOKEN = "7c1d" * 16
@@ -183,8 +183,9 @@ PAGE = {"origin": "http://127.0.0.1:7980", "x-microos-console": "1"}
     ],
 )
 def test_cross_site_requests_cannot_make_changes_with_an_account(
-    status: int, headers: dict[str, str]
+    status: int, headers: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(OperationEndpoint, "admit", lambda *_: None)  # The node is a fake.
     identity = Identity("ann", frozenset())
     auth = SimpleNamespace(verify=lambda token: identity)
     app = create_app(SimpleNamespace(http_token=TOKEN, auth=auth))
