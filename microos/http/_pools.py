@@ -86,7 +86,7 @@ class RequestPool:
                 self._withdraw(caller, waiter)
                 raise
             return
-        raise self._shares.refusal(caller)
+        raise self._shares.rejection(caller)
 
     def give_back(self, caller: str, amount: int = 1) -> None:
         with self._lock:

@@ -82,7 +82,7 @@ class Request:
         headers = {"host": "node", "authorization": authorization}
         if size:
             headers["content-length"] = str(size)
-        scope = {
+        scope: dict[str, Any] = {
             "type": "websocket" if method == "SOCKET" else "http",
             "method": method,
             "scheme": "http",

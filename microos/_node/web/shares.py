@@ -49,15 +49,15 @@ class Shares:
 
     @contextmanager
     def holding(self, caller: str, amount: int = 1) -> Iterator[None]:
-        """Hold part of the pool during a `with` block, or raise `refusal` at once."""
+        """Hold part of the pool during a `with` block, or raise `rejection` at once."""
         if not self.take(caller, amount):
-            raise self.refusal(caller)
+            raise self.rejection(caller)
         try:
             yield
         finally:
             self.give_back(caller, amount)
 
-    def refusal(self, caller: str) -> OverloadedError:
+    def rejection(self, caller: str) -> OverloadedError:
         """Return the error for a caller that got no room: 429 if it is to blame, or else 503."""
         held = self._held[caller]
         if not held:

@@ -14,7 +14,7 @@ def test_each_greedy_caller_gets_half_of_what_the_others_leave() -> None:
     held = [sum(shares.take(caller) for _ in range(8)) for caller in "abcde"]
 
     assert held == [4, 2, 1, 1, 0]
-    assert (shares.refusal("a").reason, shares.refusal("e").reason) == ("quota", "queue_full")
+    assert (shares.rejection("a").reason, shares.rejection("e").reason) == ("quota", "queue_full")
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 9), st.booleans())))
