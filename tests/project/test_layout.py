@@ -106,8 +106,8 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
             continue  # None of them can be imported before the package has checked for Django.
         if module(path) == "microos.http._shedding_middleware":
             continue  # The API and the integration share it, and each checks for Starlette first.
-        if module(path) == "microos.http._peering":
-            continue  # Only the application imports it, which needs the same distributions.
+        if module(path) in ("microos.http._peering", "microos.http._pools"):
+            continue  # They are parts of the application, which needs the same distributions.
         for top in {name.split(".")[0] for name in imports(path)}:
             if top not in sys.stdlib_module_names | REQUIRED | {"microos"}:
                 package = module(path) if module(path) in INTEGRATIONS else unit(path)
