@@ -83,6 +83,12 @@ _RWH_WRITE_LIFE_SHORT = struct.pack("Q", 2)
 _TCP_INFO = struct.Struct("xxBB")
 """`tcpi_retransmits` and `tcpi_probes` of `struct tcp_info` (linux/tcp.h)."""
 
+_TCP_TIMES = struct.Struct("B51xII")
+"""Its `tcpi_state`, and `tcpi_last_data_recv` and `tcpi_last_ack_recv` in milliseconds."""
+
+_TCP_CLOSE = 7
+_TCP_CLOSE_WAIT = 8
+
 _CREDENTIALS = struct.Struct("iII")
 """The PID, UID and GID in `struct ucred`."""
 
@@ -315,6 +321,23 @@ def unacknowledged_attempts(sock: socket.socket) -> int:
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             return int(max(_TCP_INFO.unpack(info)))
     return 0
+
+
+def tcp_silence(sock: socket.socket) -> tuple[float, float | None]:
+    """Return the seconds since a connection last received data, and since its peer closed it.
+
+    The first is 0 if it is unknown, and the second is None if it is unknown or hasn't happened.
+    """
+    if sys.platform != "linux":
+        return 0.0, None
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_TIMES.size)
+        state, data_age, acknowledgment_age = _TCP_TIMES.unpack(info)
+    except (OSError, struct.error):  # It is a Unix socket, or closed, or the kernel is emulated.
+        return 0.0, None
+    if state == _TCP_CLOSE_WAIT:  # The peer's FIN was its last acknowledgment.
+        return data_age / 1000, acknowledgment_age / 1000
+    return data_age / 1000, (0.0 if state == _TCP_CLOSE else None)  # A reset leaves no time.
 
 
 def peer_user_id(sock: socket.socket) -> int | None:

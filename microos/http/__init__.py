@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from microos.http._health import WsgiHealthMiddleware
     from microos.http._httpx import HttpxTransport
     from microos.http._requests import RequestsAdapter
+    from microos.http._shedding import shedding_exempt
 
 __all__ = [
     "AsgiAuthMiddleware",
@@ -22,6 +23,7 @@ __all__ = [
     "WsgiHealthMiddleware",
     "create_app",
     "requires",
+    "shedding_exempt",
 ]
 
 export_lazily(globals())

@@ -1,8 +1,11 @@
-"""Load shedding for web requests, which Starlette, Django and the HTTP API share.
+"""Load shedding for web requests, which Starlette, Django, Flask and the HTTP API share.
 
-Each method and route template has its own `LoadShedder`, so one slow route doesn't get another
-shed. A request has no deadline, so its budget is `rpc.timeout`. It only counts while it is up to us
-how long it takes. Otherwise, a few slow visitors could get everyone else rejected:
+A request can queue in front of the server, where we measure its wait (`_listen_queue.py`). Under
+ASGI, it can also queue inside the application, where we can only estimate it from the latency.
+
+For that, each method and route template has its own `LoadShedder`, so one slow route doesn't get
+another shed. A request has no deadline, so it gets `http.latency_budget`. It only counts while it
+is up to us how long it takes. Otherwise, a few slow visitors could get everyone else rejected:
 
     admitted ──────── waits for its body ──────── response starts ──────── response ends
               counts     doesn't count    counts               doesn't count
@@ -13,13 +16,15 @@ It counts both for its route and for the queue that routes may share (`_shared_q
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import trio
 
+from microos._base.security.web_request import RequestSender
 from microos._base.shedding import RETRY_AFTER, Admission, LoadShedder
 from microos._base.telemetry.durations import SERVER_ERROR
 from microos._base.telemetry.log_record import log_event
@@ -29,8 +34,12 @@ from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.web.responses import error_response
 from microos.errors import OverloadedError
+from microos.http._listen_queue import HARMLESS_WAIT, ListenQueue, Wait
+from microos.http._request_wait import ProxyClock, wait_in_kernel
 from microos.http._shared_queue import RouteLatency, SharedQueue
-from microos.trace._web import SHED_SCOPE_KEY, Message
+from microos.trace._web import METHODS, SHED_SCOPE_KEY, Message
+
+_View = TypeVar("_View")
 
 ROUTES_MAX = 4096
 """Beyond this many routes, the oldest is forgotten, since a visitor can make up a `target`."""
@@ -50,6 +59,34 @@ HUNG_LOG_INTERVAL = 20.0
 REJECTION = error_response(
     OverloadedError("the server is overloaded; retry later", reason="shed", retry_after=RETRY_AFTER)
 )
+
+
+def shedding_exempt(view: _View) -> _View:
+    """Mark a web route whose requests are never shed, and return it.
+
+    Use this for a route that must be served however late, such as a payment provider's webhook, or
+    for one that visitors can make slow, since they could get it shed for everyone. Its calls and
+    writes can still be shed.
+
+    Args:
+        view: A view function or class of FastAPI, Starlette, Django or Flask.
+
+    Example:
+        >>> from fastapi import FastAPI
+        >>> app = FastAPI()
+        >>> @app.post("/webhooks/payments")
+        ... @microos.http.shedding_exempt
+        ... async def record_payment() -> None: ...
+    """
+    view.microos_shedding_exempt = True  # type: ignore[attr-defined]  # `functools.wraps` copies it.
+    return view
+
+
+def is_exempt(view: object) -> bool:
+    """Return whether a view, or the class that `as_view` has made it from, is exempt."""
+    # Django and Flask keep the class in `view_class`, and Django REST framework in `cls`.
+    owners = (view, getattr(view, "view_class", None), getattr(view, "cls", None))
+    return any(hasattr(each, "microos_shedding_exempt") for each in owners)
 
 
 class _RouteLoad(msgspec.Struct):
@@ -78,14 +115,21 @@ class AdmittedRequest(msgspec.Struct):
     _paused_at: float | None = None
     _has_ended: bool = False
 
-    async def queue(self) -> None:
-        """Let the other requests that have arrived be admitted before this one runs.
+    async def queue(self) -> float:
+        """Let the other requests that have arrived be admitted first, and return the seconds lost.
 
         A route that never awaits would otherwise run one request at a time, and each would seem
         quick and alone, however long it had waited in the event loop.
         """
         sleep = trio.sleep if trio.lowlevel.in_trio_run() else asyncio.sleep
         await sleep(0)
+        return self._now() - self._admission.arrival
+
+    def discard(self) -> None:
+        """End a request that won't be served after all, without learning from it."""
+        self._has_ended = True
+        self._admission.discard()
+        self._shared_admission.discard()
 
     async def receive(self) -> Any:
         # After the body, an application only listens for a disconnect, and works in the meantime.
@@ -148,25 +192,64 @@ def node_if_open() -> Any:
 
 
 class RouteShedders:
-    """Decides which of an application's requests to admit, in the server's event loop."""
+    """Decides which of an application's requests to admit. Only an event loop may call `admit`."""
 
     def __init__(self) -> None:
         self._node: Any = None
         self._is_enabled = False
+        self._lock = threading.Lock()
+        """A WSGI server's threads share the listen queue."""
+        self._forget_measurements()
+
+    def _forget_measurements(self) -> None:
         self._routes: dict[tuple[str, str], _RouteLoad] = {}
         self._shared_queue = SharedQueue()
+        self._listen_queue = ListenQueue()
+        self._proxy_clock = ProxyClock(self._warn_of_skew)
 
     def is_enabled_for(self, node: Any) -> bool:
-        """Return whether to call `admit`, given the node that is open now, if any."""
-        if node is not self._node:  # Forget the previous node's measurements and settings.
-            self._node = node
-            self._routes = {}
-            self._shared_queue = SharedQueue()
+        """Return whether to call the other methods, given the node that is open now, if any."""
+        if node is not self._node:
             self._is_enabled = False
+            self._node = node
+            self._forget_measurements()
             if isinstance(handle_of(node), Node):  # A test may have substituted a fake.
                 self._kernel = features_of(handle_of(node)).kernel
-                self._is_enabled = self._kernel.settings.http.shed_load
+                self._settings = self._kernel.settings.http
+                self._is_enabled = self._settings.shed_load
         return self._is_enabled
+
+    def has_waited_too_long(self, request: Message) -> bool:
+        """Return whether to shed a request, given its ASGI scope or its WSGI environment."""
+        wait = wait_in_kernel(request)
+        if not self._settings.trust_request_start:
+            return wait is not None and not self._listen_queue_admits(request, wait)
+
+        # A proxy may not pass on that its visitor has hung up, so the budget has to stand in.
+        budget = self._settings.latency_budget
+        waited = self._proxy_clock.waited(request, self._kernel.runtime.clock.wall())
+        if waited >= HARMLESS_WAIT and not (wait and wait.has_hung_up):
+            wait = Wait(waited, patience=budget if waited > budget else inf)
+        is_served = wait is None or self._listen_queue_admits(request, wait)
+        with self._lock:
+            self._proxy_clock.record(waited, is_served, self._kernel.runtime.clock.timer(), budget)
+        return not is_served
+
+    def _listen_queue_admits(self, request: Message, wait: Wait) -> bool:
+        visitor = RequestSender.of(request).client(self._settings.trusted_proxies)
+        now = self._kernel.runtime.clock.timer()
+        with self._lock:
+            return self._listen_queue.admits(wait, visitor, now, self._settings.latency_budget)
+
+    def _warn_of_skew(self, seconds: float) -> None:
+        observe = self._kernel.runtime.observe
+        log_event(observe, "warning", "http.proxy_clock_behind", seconds=round(seconds, 1))
+
+    def count_shed(self, request: Message, method: str, template: str | None) -> None:
+        """Record that a request gets `REJECTION`. Its `template` is None if no route matches."""
+        request[SHED_SCOPE_KEY] = True
+        if (requests := self._kernel.telemetry.recorder.requests) is not None:
+            requests.add_shed(f"{method if method in METHODS else '*'} {template or '*'}")
 
     def admit(self, scope: Message, template: str, target: str = "") -> AdmittedRequest | None:
         """Admit a request, or return None if it must get `REJECTION` as its response.
@@ -185,7 +268,7 @@ class RouteShedders:
 
         recorder = self._kernel.telemetry.recorder
         now = recorder.now()
-        budget = self._kernel.settings.rpc.timeout
+        budget = self._settings.latency_budget
         admission = route.shedder.admit(now, budget, is_starved=self._kernel.starvation.is_chronic)
         if admission is not None:
             if shared_admission := self._shared_queue.admit(route.latency, now, budget):
@@ -194,9 +277,7 @@ class RouteShedders:
                     self._warn_if_hung(request, now)
                 return request
             admission.discard()  # The route has already counted it.
-        scope[SHED_SCOPE_KEY] = True
-        if recorder.requests is not None:
-            recorder.requests.add_shed(name)
+        self.count_shed(scope, scope["method"], template)
         return None
 
     def _warn_if_hung(self, request: AdmittedRequest, now: float) -> None:

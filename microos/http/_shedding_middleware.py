@@ -19,7 +19,8 @@ from starlette.routing import Host, Mount, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos.http._health import PATHS
-from microos.http._shedding import REJECTION, RouteShedders
+from microos.http._listen_queue import HARMLESS_WAIT
+from microos.http._shedding import REJECTION, RouteShedders, is_exempt
 from microos.http._thread_limit import limit_threads
 from microos.trace._web import METHODS
 
@@ -34,6 +35,7 @@ class _RoutePattern(NamedTuple):
     reject: ASGIApp
     serve: ASGIApp
     """The application, behind the limit of `_thread_limit.py` if the route needs threads."""
+    is_exempt: bool = False
     children: list[_RoutePattern] | None = None
     is_host: bool = False
 
@@ -73,6 +75,11 @@ class SheddingMiddleware:
             return await self._app(scope, receive, send)
 
         pattern, match = found
+        if pattern.is_exempt:
+            return await pattern.serve(scope, receive, send)
+        if self._sheds_for_waiting(scope, pattern):
+            return await pattern.reject(scope, receive, send)
+
         target = (
             match.groupdict().get(self._split_by, "")[:256] if self._split_by else pattern.target
         )
@@ -82,11 +89,21 @@ class SheddingMiddleware:
         request.server_receive = receive
         request.server_send = send
         try:
-            if not request.route.is_trivial:
-                await request.queue()
+            # asyncio accepts the whole listen queue at once. If the route blocks the event loop,
+            # its requests then do their waiting here, so look again.
+            has_waited = not request.route.is_trivial and await request.queue() >= HARMLESS_WAIT
+            if has_waited and self._sheds_for_waiting(scope, pattern):
+                request.discard()
+                return await pattern.reject(scope, receive, send)
             await pattern.serve(scope, request.receive, request.send)
         finally:
             request.end()
+
+    def _sheds_for_waiting(self, scope: Scope, pattern: _RoutePattern) -> bool:
+        is_late = self._shedders.has_waited_too_long(scope)
+        if is_late:
+            self._shedders.count_shed(scope, scope["method"], pattern.template)
+        return is_late
 
 
 async def _reject(scope: Scope, receive: Receive, send: Send) -> None:
@@ -110,18 +127,22 @@ def _patterns_of(app: Any, prefix: str, reject: ASGIApp, serve: ASGIApp) -> Iter
     for route in flatten(app.routes if isinstance(app.routes, list) else ()):
         original = getattr(route, "original_route", route)
         if isinstance(original, Route):
-            methods = route.methods or METHODS
-            limited = limit_threads(route, serve, reject)
             yield _RoutePattern(
-                route.path_regex, methods, original.path, prefix + route.path, reject, limited
+                route.path_regex,
+                route.methods or METHODS,
+                original.path,
+                prefix + route.path,
+                reject,
+                limit_threads(route, serve, reject),
+                is_exempt(route.endpoint),
             )
         elif isinstance(original, Mount):
             children = list(_patterns_of(route.app, prefix + route.path, reject, serve))
-            yield _RoutePattern(route.path_regex, METHODS, "", "", reject, serve, children)
+            yield _RoutePattern(route.path_regex, METHODS, "", "", reject, serve, children=children)
         elif isinstance(original, Host):
             children = list(_patterns_of(route.app, prefix + route.host, reject, serve))
             yield _RoutePattern(
-                route.host_regex, METHODS, "", "", reject, serve, children, is_host=True
+                route.host_regex, METHODS, "", "", reject, serve, children=children, is_host=True
             )
 
 

@@ -16,6 +16,7 @@ from microos._kernel.execution.current_node import nodes, using_node
 from microos._kernel.workers.secret_keys import declare_secret_keys
 from microos.errors import MicroosError
 from microos.http._health import WsgiHealthMiddleware
+from microos.http._shedding import REJECTION, RouteShedders, is_exempt
 from microos.integrations._frameworks import (
     open_if_available,
     public_response,
@@ -29,6 +30,7 @@ try:
     from click import get_current_context
     from flask import Flask, Response, request
     from flask.cli import FlaskGroup, run_command
+    from werkzeug.exceptions import HTTPException
 except ImportError as error:
     raise ImportError(missing_extra(__name__, "flask")) from error
 
@@ -48,6 +50,7 @@ class Microos:
     Requests are traced, and microos errors that the application doesn't handle become HTTP error
     responses. The health endpoints are served under `/microos/health/`. The services' tasks run in
     an application context. A `flask` command provides no services, unless it serves requests.
+    An overloaded site responds with 503 and `Retry-After`, unless `http.shed_load` is off.
 
     Args:
         app: The application. With an application factory, leave it out and call `init_app` later.
@@ -120,7 +123,7 @@ class Microos:
 
         # Wrap from the inside out, so a request reaches the health endpoints first.
         traced = _with_tracing(app.wsgi_app)
-        hosted = self._with_node(traced)
+        hosted = self._with_node(self._with_shedding(app, traced))
         app.wsgi_app = WsgiHealthMiddleware(hosted, self.node)  # type: ignore[method-assign, assignment]
         app_server.call_when_worker_has_loaded(self._start_worker)
 
@@ -136,6 +139,22 @@ class Microos:
             self._open_once_per_process()
             with using_node(self._running_node()):
                 return inner(environment, start_response)
+
+        return wsgi_app
+
+    def _with_shedding(self, app: Flask, inner: _WsgiApp) -> _WsgiApp:
+        """Wrap a WSGI application, so that requests which have queued for too long get a 503."""
+        shedders = RouteShedders()
+        rejection = Response(REJECTION.body, REJECTION.status, REJECTION.headers)
+
+        def wsgi_app(environment: Any, start_response: Any) -> Iterable[bytes]:
+            is_enabled = shedders.is_enabled_for(self._running_node())
+            if is_enabled and shedders.has_waited_too_long(environment):
+                template, view = _route_of(app, environment)
+                if not is_exempt(view):
+                    shedders.count_shed(environment, environment["REQUEST_METHOD"], template)
+                    return rejection(environment, start_response)
+            return inner(environment, start_response)
 
         return wsgi_app
 
@@ -198,6 +217,16 @@ def _is_loaded_by_command() -> bool:
     if context is None or context.command is run_command:
         return False
     return isinstance(context.find_root().command, FlaskGroup)
+
+
+def _route_of(app: Flask, environment: Any) -> tuple[str | None, object]:
+    """Return the template and the view of the route that a request matches, or None twice."""
+    try:
+        adapter: Any = app.create_url_adapter(app.request_class(environment, False))
+        rule, _ = adapter.match(return_rule=True)
+    except HTTPException:
+        return None, None
+    return rule.rule, app.view_functions.get(rule.endpoint)
 
 
 def _with_tracing(app: _WsgiApp) -> _WsgiApp:

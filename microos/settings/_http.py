@@ -4,6 +4,7 @@ import ipaddress
 from collections.abc import Iterator
 
 from microos._base.fields import Section
+from microos.settings._types import Seconds
 
 
 class HttpSettings(Section, frozen=True, kw_only=True):
@@ -22,8 +23,20 @@ class HttpSettings(Section, frozen=True, kw_only=True):
     """
 
     shed_load: bool = True
-    """Whether an overloaded route responds with 503 to the requests that it couldn't serve within
-    `rpc.timeout`. This applies to FastAPI, Starlette, Django under ASGI, and the HTTP API.
+    """Whether an overloaded server responds with 503 to the requests that would be late. This
+    applies to FastAPI, Starlette, Django, Flask and the HTTP API. To exempt a single route, use
+    `microos.http.shedding_exempt`.
+    """
+
+    latency_budget: Seconds = 5.0
+    """The seconds for which visitors are assumed to wait for a response. Load shedding aims to stay
+    well within it. It isn't a timeout, so a request that takes longer is never cancelled.
+    """
+
+    trust_request_start: bool = False
+    """Whether to believe `X-Request-Start`, the time at which a proxy received the request. Load
+    shedding needs it to see the listen queue of a Unix socket. Only set this if every request
+    passes through a proxy that overwrites the header.
     """
 
 

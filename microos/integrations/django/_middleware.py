@@ -14,30 +14,49 @@ from typing import Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.core.exceptions import MiddlewareNotUsed
-from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.asgi import ASGIHandler, get_script_prefix
 from django.core.handlers.wsgi import WSGIHandler
 from django.core.management import call_command
 from django.http import HttpRequest, HttpResponse
+from django.urls import resolve
 from django.utils import translation
 
 from microos._base import app_server
 from microos._base.exceptions import is_overload, unwrap_group
+from microos._base.internals import read_internal
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos.errors import MicroosError
 from microos.http._health import PATHS, check_health
-from microos.http._shedding import REJECTION, RouteShedders, node_if_open
+from microos.http._shedding import REJECTION, RouteShedders, is_exempt, node_if_open
 from microos.integrations._frameworks import open_if_available, process_node, public_response
 from microos.integrations.django._connections import disconnect
-from microos.integrations.django._node import close_node, is_called_by, project_node
+from microos.integrations.django._node import calling_object, close_node, is_called_by, project_node
 from microos.integrations.django._project import project_options
 from microos.task._loaded_code import remember_code
 from microos.trace._web import (
     METHODS,
+    Message,
+    Receive,
+    Send,
     TracedRequest,
     connect_exception_signals,
-    django_route,
     wsgi_parent,
 )
+
+
+class WsgiSheddingMiddleware:
+    """Responds with 503 to the requests that have queued for too long (`http/_shedding.py`)."""
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        if not is_called_by(WSGIHandler.__init__):
+            raise MiddlewareNotUsed("this handler doesn't serve WSGI")
+        self._get_response = get_response
+        self._shedders = RouteShedders()
+
+    def __call__(self, request: HttpRequest) -> Any:
+        if _sheds_for_waiting(self._shedders, request.META, request.method, request.path_info):
+            return _rejection()
+        return self._get_response(request)
 
 
 class AsgiSheddingMiddleware:
@@ -51,23 +70,38 @@ class AsgiSheddingMiddleware:
     async_capable = True
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
-        if not is_called_by(ASGIHandler.__init__):
-            raise MiddlewareNotUsed("only the queue of an ASGI server is visible to microos")
+        handler = calling_object(ASGIHandler.__init__)
+        if handler is None:
+            raise MiddlewareNotUsed("this handler doesn't serve ASGI")
         markcoroutinefunction(self)
         self._get_response = get_response
         self._shedders = RouteShedders()
 
+        # Django drops a request whose visitor has hung up before any middleware sees it, and those
+        # are our evidence. It has no hook that comes earlier, so we wrap the handler's method.
+        effect = "requests that have waited in the listen queue aren't shed"
+        self._handle = read_internal(handler, "handle", None, project="Django", effect=effect)
+        handler.handle = self._handle_unless_late
+
+    async def _handle_unless_late(self, scope: Message, receive: Receive, send: Send) -> None:
+        path = scope["path"].removeprefix(get_script_prefix(scope))
+        if not _sheds_for_waiting(self._shedders, scope, scope["method"], path):
+            return await self._handle(scope, receive, send)
+        headers = [(k.lower().encode(), v.encode()) for k, v in REJECTION.headers.items()]
+        await send({"type": "http.response.start", "status": 503, "headers": headers})
+        await send({"type": "http.response.body", "body": REJECTION.body})
+
     async def __call__(self, request: HttpRequest) -> Any:
-        is_enabled = self._shedders.is_enabled_for(node_if_open())
-        route = _route_to_shed(request) if is_enabled else None
-        if route is None:
+        is_judged = request.path_info not in PATHS and request.method in METHODS
+        if not (is_judged and self._shedders.is_enabled_for(node_if_open())):
+            return await self._get_response(request)
+        template, view = _resolve(request.path_info)
+        if template is None or is_exempt(view):
             return await self._get_response(request)
 
-        admitted = self._shedders.admit(request.scope, route)
+        admitted = self._shedders.admit(request.scope, template)
         if admitted is None:
-            rejection = HttpResponse(REJECTION.body, status=503, headers=REJECTION.headers)
-            rejection._has_been_logged = True  # Django would log it, and mail it to the `ADMINS`.
-            return rejection
+            return _rejection()
         try:
             await admitted.queue()
             response = await self._get_response(request)
@@ -77,15 +111,35 @@ class AsgiSheddingMiddleware:
         return response
 
 
-def _route_to_shed(request: HttpRequest) -> str | None:
-    """Return the route whose load a request counts toward, or None if it is never shed."""
-    path = request.path_info
-    if path in PATHS or request.method not in METHODS:  # A health check, or an unknown method.
-        return None
+def _sheds_for_waiting(shedders: RouteShedders, request: Message, method: str, path: str) -> bool:
+    """Return whether a request has queued for too long, and count it as shed if so."""
+    if path in PATHS or not shedders.is_enabled_for(node_if_open()):
+        return False
+    if not shedders.has_waited_too_long(request):
+        return False
+    template, view = _resolve(path)
+    if is_exempt(view):
+        return False
+    shedders.count_shed(request, method, template)
+    return True
+
+
+def _resolve(path: str) -> tuple[str | None, object]:
+    """Return the template and the view of the route that a path matches, or None twice."""
     # `i18n_patterns` only match in the active language, and `LocaleMiddleware` hasn't run yet.
     language = translation.get_language_from_path(path)
     with translation.override(language) if language else nullcontext():
-        return django_route(path)
+        try:
+            match = resolve(path)
+        except Exception:  # No pattern matches, or Django will report what is wrong with them.
+            return None, None
+    return f"/{match.route}", match.func
+
+
+def _rejection() -> HttpResponse:
+    rejection = HttpResponse(REJECTION.body, status=503, headers=REJECTION.headers)
+    rejection._has_been_logged = True  # Django would log it, and mail it to the `ADMINS`.
+    return rejection
 
 
 class NodeMiddleware:

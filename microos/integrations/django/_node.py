@@ -51,6 +51,12 @@ def is_called_by(*functions: Callable[..., Any]) -> bool:
     return any(frame.f_code in codes for frame, _ in walk_stack(sys._getframe()))
 
 
+def calling_object(method: Callable[..., Any]) -> Any:
+    """Return the object whose `method` is on the calling thread's stack, or None."""
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))
+    return next((each.f_locals["self"] for each in frames if each.f_code is method.__code__), None)
+
+
 _LazyNode: Any = blocking.LazyNode  # Its stub shows a node's methods instead of its own.
 
 

@@ -30,7 +30,8 @@ from microos.task._cron import CronSchedule
 from microos.trace._instrumentation import instrument
 
 MIDDLEWARE = f"{APP}._middleware.NodeMiddleware"
-SHEDDING_MIDDLEWARE = f"{APP}._middleware.AsgiSheddingMiddleware"
+SHEDDING_MIDDLEWARE = [f"{APP}._middleware.{each}SheddingMiddleware" for each in ("Asgi", "Wsgi")]
+"""A handler only uses the one for its own interface."""
 
 
 class MicroosConfig(AppConfig):  # type: ignore[misc]
@@ -54,7 +55,6 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
         manage_connections()
         register_checks()
         # Ours come first, so that a load balancer's health requests needn't pass `ALLOWED_HOSTS`.
-        if MIDDLEWARE not in settings.MIDDLEWARE:
-            settings.MIDDLEWARE = [MIDDLEWARE, *settings.MIDDLEWARE]
-        if SHEDDING_MIDDLEWARE not in settings.MIDDLEWARE:
-            settings.MIDDLEWARE = [SHEDDING_MIDDLEWARE, *settings.MIDDLEWARE]
+        for each in (MIDDLEWARE, *SHEDDING_MIDDLEWARE):
+            if each not in settings.MIDDLEWARE:
+                settings.MIDDLEWARE = [each, *settings.MIDDLEWARE]

@@ -39,7 +39,7 @@ from tests.support.scenarios.starvation import starve
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 ORIGIN = "https://shop.example"
-BUDGET = microos.Settings.local().rpc.timeout
+BUDGET = microos.Settings.local().http.latency_budget
 CAPACITY = 5
 """The requests per second that the shop's only database connection can serve."""
 PAGES = 20
@@ -491,7 +491,7 @@ def test_a_route_that_never_awaits_is_shed_unless_that_is_turned_off(shed_load: 
 @pytest.mark.parametrize("others", [[], [f"{__name__}.synchronous_middleware"]])
 def test_django_sheds_without_logging(others: list[str], caplog: pytest.LogCaptureFixture) -> None:
     configure_django()
-    middleware = [SHEDDING_MIDDLEWARE, MIDDLEWARE, *others]
+    middleware = [*SHEDDING_MIDDLEWARE, MIDDLEWARE, *others]
 
     with override_settings(ROOT_URLCONF=__name__, MIDDLEWARE=middleware):
         assert asyncio.run(spike(client_of(ASGIHandler()), "/compute/{}"))

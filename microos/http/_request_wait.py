@@ -1,0 +1,102 @@
+"""Measures how long a web request has waited before the application saw it.
+
+The kernel knows when a TCP connection last received data, and whether its peer has hung up. Neither
+WSGI nor ASGI passes on the socket, so each server needs its own way to find it. A proxy can also
+say when it received the request, in `X-Request-Start`. With neither, the wait is unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+from microos._base.internals import read_internal
+from microos._base.platform import tcp_silence
+from microos._base.security.web_request import WebRequest
+from microos.http._listen_queue import HARMLESS_WAIT, Wait
+
+_EFFECT = "requests that have waited in the listen queue aren't shed"
+
+
+def wait_in_kernel(request: WebRequest) -> Wait | None:
+    """Return the wait of the request that we are serving, or None if it is harmless or unknown."""
+    if "wsgi.version" not in request:
+        connection = _uvicorn_socket(request) if "uvicorn" in sys.modules else None
+    elif "uwsgi.version" in request:
+        connection = socket.socket(fileno=sys.modules["uwsgi"].connection_fd())
+        try:
+            return _wait_of(connection)
+        finally:
+            connection.detach()  # uWSGI still owns it.
+    else:
+        connection = request.get("gunicorn.socket") or request.get("werkzeug.socket")
+    return None if connection is None else _wait_of(connection)
+
+
+def _wait_of(connection: socket.socket) -> Wait | None:
+    waited, closed_for = tcp_silence(connection)
+    if waited < HARMLESS_WAIT:
+        return None
+    return Wait(waited) if closed_for is None else Wait(waited, waited - closed_for, True)
+
+
+def _uvicorn_socket(scope: WebRequest) -> Any:
+    # uvicorn runs each request in a task, as a method of an object that has the transport. So is
+    # `receive`, but middleware around the application, such as Sentry's, replaces that.
+    try:
+        frame = asyncio.current_task().get_coro().cr_frame  # type: ignore[union-attr]
+    except (RuntimeError, AttributeError):  # This isn't asyncio, or not a native coroutine.
+        return None
+    if not frame.f_globals.get("__name__", "").startswith("uvicorn.protocols"):
+        return None
+    cycle = frame.f_locals.get("self")
+    served = read_internal(cycle, "scope", None, project="uvicorn", effect=_EFFECT)
+    if served is None or served.get("server") is not scope.get("server"):
+        return None  # A handler is calling an application in its own process, which had no wait.
+    transport = read_internal(cycle, "transport", None, project="uvicorn", effect=_EFFECT)
+    return None if transport is None else transport.get_extra_info("socket")
+
+
+class ProxyClock:
+    """Reads `X-Request-Start`, and corrects for a proxy whose clock is behind ours."""
+
+    def __init__(self, report_skew: Callable[[float], object]) -> None:
+        self._report_skew = report_skew
+        self._skew = 0.0
+        self._refusing_since = inf
+        """When we first refused a request after the last one that we served."""
+
+    def waited(self, request: WebRequest, wall_time: float) -> float:
+        """Return the seconds since the proxy passed a request on, or 0 if it doesn't say."""
+        started = _request_start(request)
+        if started is None:
+            return 0.0
+        self._skew = min(self._skew, max(0.0, wall_time - started))
+        return wall_time - started - self._skew
+
+    def record(self, waited: float, is_served: bool, now: float, budget: float) -> None:
+        # If the proxy's clock is ten seconds behind, every request seems too late, and we would
+        # never serve another. A real queue can't last like that, because refusing empties it.
+        self._refusing_since = inf if is_served else min(self._refusing_since, now)
+        if now > self._refusing_since + budget and waited > HARMLESS_WAIT:
+            self._skew += waited
+            self._refusing_since = inf
+            self._report_skew(self._skew)
+
+
+def _request_start(request: WebRequest) -> float | None:
+    """Return the Unix time in the header, which may be in seconds, milliseconds or microseconds."""
+    if "wsgi.version" in request:
+        text = request.get("HTTP_X_REQUEST_START", "")
+    else:
+        text = dict(request["headers"]).get(b"x-request-start", b"").decode("latin-1")
+    try:
+        value = float(text.removeprefix("t="))
+    except ValueError:
+        return None
+    # Only one of the units gives a date between 2001 and 2286.
+    return next((value / unit for unit in (1, 1e3, 1e6) if 1e9 <= value / unit < 1e10), None)
