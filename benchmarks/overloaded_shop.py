@@ -3,9 +3,10 @@
     python benchmarks/overloaded_shop.py [--side microos|redis] [--quick | --save] [CASE...]
 
 The cases `one` and `three` are that many machines, each with a data directory and two uvicorn
-workers (`_shop.py`). The peer has one uvicorn, a taskiq worker, and a Redis server that syncs each
-write to disk (`_shop_on_redis.py`). Every uvicorn has the README's `--backlog`, except in
-`one.default_backlog` and `three.default_backlog`, which only run on request.
+workers (`_shop.py`). `wsgi` is one machine with Flask under two gunicorn workers
+(`_shop_on_flask.py`). All of them have their server's default listen queue. The peer has one
+uvicorn, a taskiq worker, and a Redis server that syncs each write to disk (`_shop_on_redis.py`).
+Nothing sheds its requests, so it gets a short listen queue instead.
 
 Customers open a connection for each order, and give up after five seconds. A failure counts as
 uncertain unless the response was 429 or 503, or the customer never got a connection.
@@ -21,8 +22,10 @@ import random
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
+from urllib.request import urlopen
 
 sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 
@@ -46,12 +49,7 @@ PHASES = [
 ]
 LOG_LINES_MAX = 500
 
-SIDES = {
-    "one": [OURS, "redis"],
-    "three": [OURS],
-    "one.default_backlog": [OURS, "redis"],
-    "three.default_backlog": [OURS],
-}
+SIDES = {"one": [OURS, "redis"], "three": [OURS], "wsgi": [OURS]}
 
 CLUSTER = "spike"
 WORKERS = 2
@@ -83,7 +81,7 @@ def serve(trial: Trial, module: str, machines: Sequence[Mapping[str, str]]) -> l
     command = ["uvicorn", f"{module}:app", f"--workers={WORKERS}", "--no-access-log"]
     # By default, uvicorn kills a worker that takes five seconds to start or to respond.
     command.append("--timeout-worker-healthcheck=60")
-    if not trial.case.endswith(".default_backlog"):
+    if trial.side != OURS:
         command.append(f"--backlog={BACKLOG}")
     ports = [free_port() for _ in machines]
     for port, variables in zip(ports, machines, strict=True):
@@ -97,13 +95,30 @@ def serve(trial: Trial, module: str, machines: Sequence[Mapping[str, str]]) -> l
     return ports
 
 
+def serve_flask(trial: Trial, variables: Mapping[str, str]) -> list[int]:
+    """Start gunicorn with this environment, and return its port once it serves."""
+    port = free_port()
+    command = ["gunicorn", "_shop_on_flask:app", f"--workers={WORKERS}", f"--bind={HOST}:{port}"]
+    start(trial, "gunicorn", command, variables)
+
+    def is_ready() -> bool:
+        with suppress(OSError), urlopen(f"http://{HOST}:{port}/microos/health/ready", timeout=5):
+            return True
+        return False
+
+    eventually(is_ready, f"the site is ready; see {trial.folder}", timeout=START_TIMEOUT)
+    return [port]
+
+
 def start_on_microos(trial: Trial) -> list[int]:
-    count = 3 if trial.case.startswith("three") else 1
+    count = 3 if trial.case == "three" else 1
     seeds = [f"127.0.0.{number + 1}:{free_port()}" for number in range(count)]
     shared = {"MICROOS_DATA_DIR": "data", "MICROOS_CLUSTER": CLUSTER}
     if count > 1:
         shared |= {"MICROOS_SEEDS": ",".join(seeds), "MICROOS_PRESET": "lan"}
-    ports = serve(trial, "_shop", [shared | {"MICROOS_BIND": seed} for seed in seeds])
+    machines = [shared | {"MICROOS_BIND": seed} for seed in seeds]
+    is_wsgi = trial.case == "wsgi"
+    ports = serve_flask(trial, machines[0]) if is_wsgi else serve(trial, "_shop", machines)
     wait_for_members(seeds, CLUSTER, trial.folder)
     return ports
 
@@ -179,7 +194,7 @@ def measure(trial: Trial) -> list[Row]:
 def main() -> int:
     extend_path()
     description = "Measure the goodput of the README's example during a spike, beside Redis."
-    return _goodput.run(description, "overloaded_shop.txt", SIDES, ["three", "one"], measure)
+    return _goodput.run(description, "overloaded_shop.txt", SIDES, list(SIDES), measure)
 
 
 if __name__ == "__main__":

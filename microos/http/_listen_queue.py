@@ -33,7 +33,7 @@ HANGUP_SHARE = 0.1
 """They must also be this share of the requests. Some visitors give up on the healthiest site."""
 
 PATIENCE_SHARE = 0.25
-"""The share of the visitors' patience that a request may wait, which leaves the rest to serve it."""
+"""The share of the visitors' patience that a request may wait. The rest is for serving it."""
 
 
 class Wait(NamedTuple):
@@ -50,7 +50,7 @@ class _Hangup(NamedTuple):
     number: int
     """How many requests had queued before."""
     visitor: str
-    patience: float
+    arrived_at: float
     left_at: float
 
 
@@ -71,7 +71,9 @@ class ListenQueue:
         # Some clients close their half of the connection as soon as they have sent a request, and
         # then read the response. Others send a beacon and leave. Neither has run out of patience.
         if HARMLESS_WAIT <= wait.patience < inf:
-            self._record_hangup(wait, visitor, now, budget)
+            arrived_at = now - wait.seconds
+            hangup = _Hangup(self._requests, visitor, arrived_at, arrived_at + wait.patience)
+            self._record(hangup, now, budget)
             if wait.has_hung_up:
                 return False  # Nobody would learn the outcome.
 
@@ -81,16 +83,27 @@ class ListenQueue:
             return False
         return True
 
-    def _record_hangup(self, wait: Wait, visitor: str, now: float, budget: float) -> None:
-        arrived_at = now - wait.seconds
+    def record_late_hangup(
+        self, wait: Wait, visitor: str, admitted_at: float, now: float, budget: float
+    ) -> None:
+        """Record that the visitor of an admitted request has left before its response.
+
+        If serving takes two seconds, then that happens two seconds before anyone gives up in the
+        queue, and all the work in between is wasted.
+        """
+        arrived_at = admitted_at - wait.seconds
+        if wait.seconds >= PATIENCE_SHARE * (now - arrived_at):  # Otherwise the view was to blame.
+            # We don't know when they left, only that they were still there when we admitted them.
+            self._record(_Hangup(self._requests, visitor, arrived_at, admitted_at), now, budget)
+
+    def _record(self, hangup: _Hangup, now: float, budget: float) -> None:
         hangups = self._hangups
-        hangups.append(_Hangup(self._requests, visitor, wait.patience, arrived_at + wait.patience))
+        hangups.append(hangup)
 
         # Someone who reloads a slow page gives up again and again, but never together with
         # themselves: each request only arrives when the previous one has left.
-        are_together = len(hangups) == HANGUPS and all(
-            each.left_at > arrived_at + HARMLESS_WAIT / 2 for each in hangups
-        )
+        overlap = min(each.left_at for each in hangups) - max(each.arrived_at for each in hangups)
+        are_together = len(hangups) == HANGUPS and overlap > HARMLESS_WAIT / 2
         if not are_together or HANGUP_SHARE * (self._requests - hangups[0].number) > HANGUPS:
             return
 
@@ -99,7 +112,7 @@ class ListenQueue:
         visitors: set[str | None] = {each.visitor for each in hangups}
         if now < self._refuses_until:
             visitors.add(self._only_visitor)
-        self._only_visitor = visitor if len(visitors) == 1 else None
-        patience = min(budget, median(each.patience for each in hangups))
+        self._only_visitor = hangup.visitor if len(visitors) == 1 else None
+        patience = min(budget, median(each.left_at - each.arrived_at for each in hangups))
         self._wait_max = PATIENCE_SHARE * patience
         self._refuses_until = now + budget

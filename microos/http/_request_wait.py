@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from math import inf
 from typing import Any
 
@@ -19,29 +19,38 @@ from microos._base.platform import tcp_silence
 from microos._base.security.web_request import WebRequest
 from microos.http._listen_queue import HARMLESS_WAIT, Wait
 
+_SOCKET_KEY = "microos.socket"
+
 _EFFECT = "requests that have waited in the listen queue aren't shed"
 
 
-def wait_in_kernel(request: WebRequest) -> Wait | None:
-    """Return the wait of the request that we are serving, or None if it is harmless or unknown."""
+def socket_of(request: MutableMapping[str, Any]) -> Any:
+    """Return the socket of the request that we are serving, or None if the server hides it."""
     if "wsgi.version" not in request:
-        connection = _uvicorn_socket(request) if "uvicorn" in sys.modules else None
-    elif "uwsgi.version" in request:
-        connection = socket.socket(fileno=sys.modules["uwsgi"].connection_fd())
-        try:
-            return _wait_of(connection)
-        finally:
-            connection.detach()  # uWSGI still owns it.
-    else:
-        connection = request.get("gunicorn.socket") or request.get("werkzeug.socket")
-    return None if connection is None else _wait_of(connection)
+        if "uvicorn" in sys.modules and _SOCKET_KEY not in request:
+            request[_SOCKET_KEY] = _uvicorn_socket(request)  # Another task may ask again.
+        return request.get(_SOCKET_KEY)
+    if "uwsgi.version" in request:
+        return _BorrowedSocket(fileno=sys.modules["uwsgi"].connection_fd())
+    return request.get("gunicorn.socket") or request.get("werkzeug.socket")
 
 
-def _wait_of(connection: socket.socket) -> Wait | None:
+class _BorrowedSocket(socket.socket):
+    def __del__(self) -> None:
+        self.detach()  # The server closes it.
+
+
+def wait_in_kernel(connection: socket.socket) -> Wait | None:
+    """Return how long ago a request arrived, or None if that is harmless or unknown."""
     waited, closed_for = tcp_silence(connection)
-    if waited < HARMLESS_WAIT:
-        return None
-    return Wait(waited) if closed_for is None else Wait(waited, waited - closed_for, True)
+    if waited >= HARMLESS_WAIT:
+        return Wait(waited) if closed_for is None else Wait(waited, waited - closed_for, True)
+    # uvicorn closes the socket as soon as it notices a hangup, and the times are lost with it.
+    return Wait(inf) if connection.fileno() < 0 else None
+
+
+def has_hung_up(connection: socket.socket) -> bool:
+    return connection.fileno() < 0 or tcp_silence(connection)[1] is not None
 
 
 def _uvicorn_socket(scope: WebRequest) -> Any:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
@@ -35,7 +36,7 @@ from microos._node.node import Node
 from microos._node.web.responses import error_response
 from microos.errors import OverloadedError
 from microos.http._listen_queue import HARMLESS_WAIT, ListenQueue, Wait
-from microos.http._request_wait import ProxyClock, wait_in_kernel
+from microos.http._request_wait import ProxyClock, has_hung_up, socket_of, wait_in_kernel
 from microos.http._shared_queue import RouteLatency, SharedQueue
 from microos.trace._web import METHODS, SHED_SCOPE_KEY, Message
 
@@ -55,6 +56,8 @@ HUNG_AFTER = 45.0
 
 HUNG_LOG_INTERVAL = 20.0
 """The seconds between two warnings about one route."""
+
+_HANGUP_CHECK_KEY = "microos.check_for_hangup"
 
 REJECTION = error_response(
     OverloadedError("the server is overloaded; retry later", reason="shed", retry_after=RETRY_AFTER)
@@ -89,9 +92,16 @@ def is_exempt(view: object) -> bool:
     return any(hasattr(each, "microos_shedding_exempt") for each in owners)
 
 
+def report_hangup(request: Message) -> None:
+    """Tell the listen queue if the visitor of a request that has waited there is gone by now."""
+    if check := request.pop(_HANGUP_CHECK_KEY, None):
+        check()
+
+
 class _RouteLoad(msgspec.Struct):
     shedder: LoadShedder
     shared_queue: SharedQueue
+    is_late: Callable[[Message], bool]
     latency: RouteLatency = msgspec.field(default_factory=RouteLatency)
     is_trivial: bool = False
     """Whether the last request took less than `TRIVIAL_LATENCY`."""
@@ -106,6 +116,7 @@ class AdmittedRequest(msgspec.Struct):
     """Measures a request. Its `receive` and `send` can stand in for those of an ASGI server."""
 
     route: _RouteLoad
+    _scope: Message
     _admission: Admission
     _shared_admission: Admission
     _now: Callable[[], float]
@@ -115,21 +126,25 @@ class AdmittedRequest(msgspec.Struct):
     _paused_at: float | None = None
     _has_ended: bool = False
 
-    async def queue(self) -> float:
-        """Let the other requests that have arrived be admitted first, and return the seconds lost.
+    async def queue(self) -> bool:
+        """Let the other requests that have arrived be admitted before this one runs.
 
         A route that never awaits would otherwise run one request at a time, and each would seem
         quick and alone, however long it had waited in the event loop.
+
+        Returns:
+            Whether to go on. Otherwise, the request has ended, and must get `REJECTION`.
         """
         sleep = trio.sleep if trio.lowlevel.in_trio_run() else asyncio.sleep
         await sleep(0)
-        return self._now() - self._admission.arrival
-
-    def discard(self) -> None:
-        """End a request that won't be served after all, without learning from it."""
-        self._has_ended = True
-        self._admission.discard()
-        self._shared_admission.discard()
+        # asyncio accepts the whole listen queue at once. If a route blocks the event loop, its
+        # requests then do their waiting here, so look again.
+        has_waited = self._now() - self._admission.arrival >= HARMLESS_WAIT
+        if has_waited and self.route.is_late(self._scope):
+            self._has_ended = True
+            self._admission.discard()
+            self._shared_admission.discard()
+        return not self._has_ended
 
     async def receive(self) -> Any:
         # After the body, an application only listens for a disconnect, and works in the meantime.
@@ -158,7 +173,10 @@ class AdmittedRequest(msgspec.Struct):
         if self._has_ended:
             return
         self._has_ended = True
-        self._resume()
+        if _HANGUP_CHECK_KEY in self._scope:  # This only saves most requests a call.
+            report_hangup(self._scope)
+        if self._paused_at is not None:
+            self._resume()
         now = self._now()
         latency = now - self._admission.arrival
         route = self.route
@@ -202,7 +220,7 @@ class RouteShedders:
         self._forget_measurements()
 
     def _forget_measurements(self) -> None:
-        self._routes: dict[tuple[str, str], _RouteLoad] = {}
+        self._routes: dict[tuple[str, str, str], _RouteLoad] = {}
         self._shared_queue = SharedQueue()
         self._listen_queue = ListenQueue()
         self._proxy_clock = ProxyClock(self._warn_of_skew)
@@ -219,27 +237,47 @@ class RouteShedders:
                 self._is_enabled = self._settings.shed_load
         return self._is_enabled
 
+    def is_late(self, template: str, scope: Message) -> bool:
+        """Return whether an ASGI request has waited for too long, and count it as shed if so."""
+        is_late = self.has_waited_too_long(scope)
+        if is_late:
+            self.count_shed(scope, scope["method"], template)
+        return is_late
+
     def has_waited_too_long(self, request: Message) -> bool:
-        """Return whether to shed a request, given its ASGI scope or its WSGI environment."""
-        wait = wait_in_kernel(request)
+        """Return whether to shed a request, given its ASGI scope or its WSGI environment.
+
+        If it is served, call `report_hangup` before it gets its response.
+        """
+        connection = socket_of(request)
+        wait = None if connection is None else wait_in_kernel(connection)
         if not self._settings.trust_request_start:
-            return wait is not None and not self._listen_queue_admits(request, wait)
+            return wait is not None and not self._admit_queued(request, connection, wait)
 
         # A proxy may not pass on that its visitor has hung up, so the budget has to stand in.
-        budget = self._settings.latency_budget
-        waited = self._proxy_clock.waited(request, self._kernel.runtime.clock.wall())
+        clock, budget = self._kernel.runtime.clock, self._settings.latency_budget
+        waited = self._proxy_clock.waited(request, clock.wall())
         if waited >= HARMLESS_WAIT and not (wait and wait.has_hung_up):
             wait = Wait(waited, patience=budget if waited > budget else inf)
-        is_served = wait is None or self._listen_queue_admits(request, wait)
+        is_served = wait is None or self._admit_queued(request, connection, wait)
         with self._lock:
-            self._proxy_clock.record(waited, is_served, self._kernel.runtime.clock.timer(), budget)
+            self._proxy_clock.record(waited, is_served, clock.timer(), budget)
         return not is_served
 
-    def _listen_queue_admits(self, request: Message, wait: Wait) -> bool:
+    def _admit_queued(self, request: Message, connection: Any, wait: Wait) -> bool:
         visitor = RequestSender.of(request).client(self._settings.trusted_proxies)
-        now = self._kernel.runtime.clock.timer()
+        queue, timer = self._listen_queue, self._kernel.runtime.clock.timer
+        budget, admitted_at = self._settings.latency_budget, timer()
+
+        def check_for_hangup() -> None:
+            if has_hung_up(connection):
+                with self._lock:
+                    queue.record_late_hangup(wait, visitor, admitted_at, timer(), budget)
+
+        if connection is not None and wait.seconds < inf and wait.patience == inf:
+            request[_HANGUP_CHECK_KEY] = check_for_hangup
         with self._lock:
-            return self._listen_queue.admits(wait, visitor, now, self._settings.latency_budget)
+            return queue.admits(wait, visitor, admitted_at, budget)
 
     def _warn_of_skew(self, seconds: float) -> None:
         observe = self._kernel.runtime.observe
@@ -248,6 +286,7 @@ class RouteShedders:
     def count_shed(self, request: Message, method: str, template: str | None) -> None:
         """Record that a request gets `REJECTION`. Its `template` is None if no route matches."""
         request[SHED_SCOPE_KEY] = True
+        request.pop(_HANGUP_CHECK_KEY, None)
         if (requests := self._kernel.telemetry.recorder.requests) is not None:
             requests.add_shed(f"{method if method in METHODS else '*'} {template or '*'}")
 
@@ -258,13 +297,15 @@ class RouteShedders:
             template: The route, as the metrics name it.
             target: What tells this route from others with the same template.
         """
-        name = f"{scope['method']} {template}"
-        route = self._routes.get((name, target))
+        key = (scope["method"], template, target)
+        route = self._routes.get(key)
         if route is None:
             if len(self._routes) >= ROUTES_MAX:
                 del self._routes[next(iter(self._routes))]
+            name = f"{scope['method']} {template}"
             shedder = LoadShedder(name, may_share_queue=self._shared_queue.are_many_delayed)
-            route = self._routes[name, target] = _RouteLoad(shedder, self._shared_queue)
+            is_late = partial(self.is_late, template)
+            route = self._routes[key] = _RouteLoad(shedder, self._shared_queue, is_late)
 
         recorder = self._kernel.telemetry.recorder
         now = recorder.now()
@@ -272,7 +313,7 @@ class RouteShedders:
         admission = route.shedder.admit(now, budget, is_starved=self._kernel.starvation.is_chronic)
         if admission is not None:
             if shared_admission := self._shared_queue.admit(route.latency, now, budget):
-                request = AdmittedRequest(route, admission, shared_admission, recorder.now)
+                request = AdmittedRequest(route, scope, admission, shared_admission, recorder.now)
                 if admission.backlog >= HUNG_REQUESTS:
                     self._warn_if_hung(request, now)
                 return request

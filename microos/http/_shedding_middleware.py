@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 from starlette.datastructures import Headers
@@ -19,7 +19,6 @@ from starlette.routing import Host, Mount, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos.http._health import PATHS
-from microos.http._listen_queue import HARMLESS_WAIT
 from microos.http._shedding import REJECTION, RouteShedders, is_exempt
 from microos.http._thread_limit import limit_threads
 from microos.trace._web import METHODS
@@ -35,9 +34,12 @@ class _RoutePattern(NamedTuple):
     reject: ASGIApp
     serve: ASGIApp
     """The application, behind the limit of `_thread_limit.py` if the route needs threads."""
-    is_exempt: bool = False
+    is_shed: bool = True
     children: list[_RoutePattern] | None = None
     is_host: bool = False
+
+
+_Match = tuple[_RoutePattern, re.Match[str]]
 
 
 class SheddingMiddleware:
@@ -57,11 +59,14 @@ class SheddingMiddleware:
         self._get_node = get_node
         self._split_by = split_by
         self._shedders = RouteShedders()
+        self._found: dict[tuple[str, str], _Match] = {}
+        """Saves trying each route in turn, for the methods and paths that have no parameters."""
+        self._depends_on_host = False
 
     @cached_property
     def _patterns(self) -> list[_RoutePattern]:
         """These are collected on the first request, because a lifespan may still add routes."""
-        return list(_patterns_of(self._router, "", _reject, self._app))
+        return list(self._patterns_of(self._router, "", _reject))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         found = None
@@ -70,14 +75,14 @@ class SheddingMiddleware:
             if (root := scope.get("root_path")) and path.startswith(f"{root}/"):
                 path = path[len(root) :]
             if path not in PATHS:
-                found = _find(self._patterns, scope, path)
+                found = self._found.get((scope["method"], path)) or self._find(scope, path)
         if found is None:
             return await self._app(scope, receive, send)
 
         pattern, match = found
-        if pattern.is_exempt:
+        if not pattern.is_shed:
             return await pattern.serve(scope, receive, send)
-        if self._sheds_for_waiting(scope, pattern):
+        if self._shedders.is_late(pattern.template, scope):
             return await pattern.reject(scope, receive, send)
 
         target = (
@@ -89,66 +94,64 @@ class SheddingMiddleware:
         request.server_receive = receive
         request.server_send = send
         try:
-            # asyncio accepts the whole listen queue at once. If the route blocks the event loop,
-            # its requests then do their waiting here, so look again.
-            has_waited = not request.route.is_trivial and await request.queue() >= HARMLESS_WAIT
-            if has_waited and self._sheds_for_waiting(scope, pattern):
-                request.discard()
-                return await pattern.reject(scope, receive, send)
-            await pattern.serve(scope, request.receive, request.send)
+            if request.route.is_trivial or await request.queue():
+                await pattern.serve(scope, request.receive, request.send)
+            else:
+                await pattern.reject(scope, receive, send)
         finally:
             request.end()
 
-    def _sheds_for_waiting(self, scope: Scope, pattern: _RoutePattern) -> bool:
-        is_late = self._shedders.has_waited_too_long(scope)
-        if is_late:
-            self._shedders.count_shed(scope, scope["method"], pattern.template)
-        return is_late
+    def _find(self, scope: Scope, path: str) -> _Match | None:
+        found = _first_match(self._patterns, scope, path)
+        if found is not None and found[0].target == path and not self._depends_on_host:
+            self._found[scope["method"], path] = found
+        return found
+
+    def _patterns_of(self, app: Any, prefix: str, reject: ASGIApp) -> Iterator[_RoutePattern]:
+        """Yield an application's routes in order. One that isn't built on Starlette has none."""
+        while app is not None and not hasattr(app, "routes"):
+            app = getattr(app, "app", None)  # Look inside middleware.
+        if app is None or getattr(getattr(app, "state", None), "is_microos_api", False):
+            return  # The HTTP API decides for itself, so that operators are never locked out.
+
+        # Without the application's CORS headers, a browser would hide the rejection from its page.
+        for cls, arguments, options in getattr(app, "user_middleware", ()):
+            if isinstance(cls, type) and issubclass(cls, CORSMiddleware):
+                reject = cls(reject, *arguments, **options)
+
+        # Only older versions of FastAPI copy the routes of an included router into its parent.
+        flatten = getattr(sys.modules.get("fastapi.routing"), "iter_route_contexts", iter)
+        for route in flatten(app.routes if isinstance(app.routes, list) else ()):
+            original = getattr(route, "original_route", route)
+            if isinstance(original, Route):
+                is_shed = not is_exempt(route.endpoint)
+                is_late = partial(self._shedders.is_late, original.path) if is_shed else None
+                yield _RoutePattern(
+                    route.path_regex,
+                    route.methods or METHODS,
+                    original.path,
+                    prefix + route.path,
+                    reject,
+                    limit_threads(route, self._app, reject, is_late),
+                    is_shed,
+                )
+            elif isinstance(original, Mount | Host):
+                is_host = isinstance(original, Host)
+                self._depends_on_host |= is_host
+                regex, name = (
+                    (route.host_regex, route.host) if is_host else (route.path_regex, route.path)
+                )
+                children = list(self._patterns_of(route.app, prefix + name, reject))
+                yield _RoutePattern(
+                    regex, METHODS, "", "", reject, self._app, children=children, is_host=is_host
+                )
 
 
 async def _reject(scope: Scope, receive: Receive, send: Send) -> None:
     await Response(REJECTION.body, REJECTION.status, REJECTION.headers)(scope, receive, send)
 
 
-def _patterns_of(app: Any, prefix: str, reject: ASGIApp, serve: ASGIApp) -> Iterator[_RoutePattern]:
-    """Yield an application's routes in order. One that isn't built on Starlette has none."""
-    while app is not None and not hasattr(app, "routes"):
-        app = getattr(app, "app", None)  # Look inside middleware.
-    if app is None or getattr(getattr(app, "state", None), "is_microos_api", False):
-        return  # The HTTP API decides for itself, so that operators are never locked out.
-
-    # Without the application's CORS headers, a browser would hide the rejection from its page.
-    for cls, arguments, options in getattr(app, "user_middleware", ()):
-        if isinstance(cls, type) and issubclass(cls, CORSMiddleware):
-            reject = cls(reject, *arguments, **options)
-
-    # Only older versions of FastAPI copy the routes of an included router into its parent.
-    flatten = getattr(sys.modules.get("fastapi.routing"), "iter_route_contexts", iter)
-    for route in flatten(app.routes if isinstance(app.routes, list) else ()):
-        original = getattr(route, "original_route", route)
-        if isinstance(original, Route):
-            yield _RoutePattern(
-                route.path_regex,
-                route.methods or METHODS,
-                original.path,
-                prefix + route.path,
-                reject,
-                limit_threads(route, serve, reject),
-                is_exempt(route.endpoint),
-            )
-        elif isinstance(original, Mount):
-            children = list(_patterns_of(route.app, prefix + route.path, reject, serve))
-            yield _RoutePattern(route.path_regex, METHODS, "", "", reject, serve, children=children)
-        elif isinstance(original, Host):
-            children = list(_patterns_of(route.app, prefix + route.host, reject, serve))
-            yield _RoutePattern(
-                route.host_regex, METHODS, "", "", reject, serve, children=children, is_host=True
-            )
-
-
-def _find(
-    patterns: list[_RoutePattern], scope: Scope, path: str
-) -> tuple[_RoutePattern, re.Match[str]] | None:
+def _first_match(patterns: list[_RoutePattern], scope: Scope, path: str) -> _Match | None:
     for pattern in patterns:
         text = Headers(scope=scope).get("host", "").split(":")[0] if pattern.is_host else path
         match = pattern.regex.match(text)
@@ -156,5 +159,6 @@ def _find(
             continue
         if pattern.children is None:
             return pattern, match
-        return _find(pattern.children, scope, path if pattern.is_host else f"/{match['path']}")
+        rest = path if pattern.is_host else f"/{match['path']}"
+        return _first_match(pattern.children, scope, rest)
     return None

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import inspect
 from collections import OrderedDict
+from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
 from importlib import import_module
@@ -126,11 +127,15 @@ def _use_new_threads() -> None:
 resize_listeners.append(_use_new_threads)
 
 
-def limit_threads(route: Any, app: Any, reject: Any) -> Any:
+def limit_threads(
+    route: Any, app: Any, reject: Any, is_late: Callable[[Message], bool] | None
+) -> Any:
     """Return the ASGI application for a route's requests: `app`, behind the line if need be.
 
     Args:
-        reject: The ASGI application that responds if the line is full.
+        reject: The ASGI application that responds if the line is full, or the request is late.
+        is_late: Returns whether to shed a request that has waited in line, given its scope.
+            It is None if the route is exempt.
     """
     dependant = getattr(route, "dependant", None)  # Only FastAPI's routes have one.
     if dependant is None:
@@ -146,11 +151,11 @@ def limit_threads(route: Any, app: Any, reject: Any) -> Any:
         # last dependency, which gives up the place just before the handler starts.
         if dependant.dependencies[-1].call is not _leave:
             dependant.dependencies.append(_dependant_of(_leave, route.path))
-    return partial(_serve, app, reject, getattr(route, "body_field", None) is not None)
+    return partial(_serve, app, reject, is_late, getattr(route, "body_field", None) is not None)
 
 
 async def _serve(
-    app: Any, reject: Any, reads_body_first: bool, scope: Any, receive: Any, send: Any
+    app: Any, reject: Any, is_late: Any, reads_body_first: bool, scope: Any, receive: Any, send: Any
 ) -> None:
     line = _line.get(None)
     if line is None:
@@ -170,7 +175,11 @@ async def _serve(
             # waited, none would ever end.
             place.leave()
         else:
+            has_to_wait = line.taken >= line.threads.total_tokens
             await place.wait()
+            if has_to_wait and is_late is not None and is_late(scope):
+                await reject(scope, receive, place.send)
+                return
         await app(scope, place.receive, place.send)
     finally:
         place.leave()

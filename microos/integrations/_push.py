@@ -144,18 +144,20 @@ class WatchedResponse(msgspec.Struct, eq=False):
     has_started: bool = False
     stream: _EventStream | None = None
 
-    async def send(self, message: Message) -> None:
-        if self.has_started:
-            await self._send(message)
-            return
-        self.has_started = message["type"] == "http.response.start"
+    def send(self, message: Message) -> Awaitable[None]:
+        # This isn't a coroutine, because each one adds a percent to a trivial request.
+        if not self.has_started and message["type"] == "http.response.start":
+            self.has_started = True
+            if self._streams is not None:
+                for name, value in message.get("headers", ()):
+                    if name == b"content-type" and value.startswith(b"text/event-stream"):
+                        return self._start_stream(message, self._streams)
+        return self._send(message)
+
+    async def _start_stream(self, message: Message, streams: EventStreams) -> None:
         await self._send(message)
-        if self._streams is None or not self.has_started:
-            return
-        for name, value in message.get("headers", ()):
-            if name == b"content-type" and value.startswith(b"text/event-stream"):
-                self.stream = self._streams.add(self._send)
-                self._send = self.stream.send
+        self.stream = streams.add(self._send)
+        self._send = self.stream.send
 
 
 class _EventStream:

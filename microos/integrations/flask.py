@@ -16,7 +16,7 @@ from microos._kernel.execution.current_node import nodes, using_node
 from microos._kernel.workers.secret_keys import declare_secret_keys
 from microos.errors import MicroosError
 from microos.http._health import WsgiHealthMiddleware
-from microos.http._shedding import REJECTION, RouteShedders, is_exempt
+from microos.http._shedding import REJECTION, RouteShedders, is_exempt, report_hangup
 from microos.integrations._frameworks import (
     open_if_available,
     public_response,
@@ -154,7 +154,9 @@ class Microos:
                 if not is_exempt(view):
                     shedders.count_shed(environment, environment["REQUEST_METHOD"], template)
                     return rejection(environment, start_response)
-            return inner(environment, start_response)
+            body = inner(environment, start_response)
+            report_hangup(environment)
+            return body
 
         return wsgi_app
 

@@ -1,6 +1,6 @@
 """A gunicorn configuration that opens each worker's `blocking.lazy` node as soon as it boots.
 
-    gunicorn shop:app --backlog 128 --config python:microos.integrations.gunicorn
+    gunicorn shop:app --config python:microos.integrations.gunicorn
 
 If you have a `gunicorn.conf.py`, import `post_worker_init` into it instead.
 """

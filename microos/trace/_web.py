@@ -201,14 +201,16 @@ class _TracedAsgiRequest(TracedRequest):
         finally:
             _current.reset(token)
 
-    async def send(self, message: Any) -> None:
-        if message["type"] == "http.response.start":
-            if SHED_SCOPE_KEY not in self._request:  # A failure's trace would be stored.
-                self.record_status(message["status"])
-            # Leave the span visible, because servers write their access log entry during this call,
-            # and the entry should include the request's trace ID.
-            await self.server_send(message)
-            return
+    def send(self, message: Any) -> Any:
+        if message["type"] != "http.response.start":
+            return self._send_hidden(message)
+        if SHED_SCOPE_KEY not in self._request:  # A failure's trace would be stored.
+            self.record_status(message["status"])
+        # Leave the span visible, because servers write their access log entry during this call,
+        # and the entry should include the request's trace ID.
+        return self.server_send(message)
+
+    async def _send_hidden(self, message: Any) -> None:
         token = _current.set(None)
         try:
             await self.server_send(message)

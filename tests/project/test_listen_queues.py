@@ -1,6 +1,7 @@
-"""Every web server that we run or recommend has a short listen queue.
+"""A web server's listen queue is short exactly where load shedding can't measure the wait in it.
 
-Load shedding can't see that queue, so a long one makes every request late during a spike.
+A long one would make every request late during a spike. But elsewhere, a short one only hides the
+excess from us, so that visitors get a timeout instead of a 503.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ COMMAND = re.compile(
 """Matches a command that serves an application. The other servers' queues are short by default."""
 
 
-def test_every_command_that_we_recommend_sizes_the_queue() -> None:
+def test_only_the_commands_for_granian_size_the_queue() -> None:
     patterns = ["README.md", "docs/**/*.md", "deploy/**/*", "microos/**/*.py"]
     patterns += ["examples/**/*.md", "examples/**/*.py"]
     commands = [
@@ -41,7 +42,8 @@ def test_every_command_that_we_recommend_sizes_the_queue() -> None:
     ]
 
     assert len(commands) > 10
-    assert [each for each in commands if not re.search(rf"--backlog\W+{BACKLOG}\b", each)] == []
+    short = [each for each in commands if re.search(rf"--backlog\W+{BACKLOG}\b", each)]
+    assert short == [each for each in commands if "granian" in each]
 
 
 def queue_size(listener: socket.socket) -> int:

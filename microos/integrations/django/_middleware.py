@@ -27,7 +27,7 @@ from microos._base.internals import read_internal
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos.errors import MicroosError
 from microos.http._health import PATHS, check_health
-from microos.http._shedding import REJECTION, RouteShedders, is_exempt, node_if_open
+from microos.http._shedding import REJECTION, RouteShedders, is_exempt, node_if_open, report_hangup
 from microos.integrations._frameworks import open_if_available, process_node, public_response
 from microos.integrations.django._connections import disconnect
 from microos.integrations.django._node import calling_object, close_node, is_called_by, project_node
@@ -56,7 +56,9 @@ class WsgiSheddingMiddleware:
     def __call__(self, request: HttpRequest) -> Any:
         if _sheds_for_waiting(self._shedders, request.META, request.method, request.path_info):
             return _rejection()
-        return self._get_response(request)
+        response = self._get_response(request)
+        report_hangup(request.META)
+        return response
 
 
 class AsgiSheddingMiddleware:
@@ -103,7 +105,8 @@ class AsgiSheddingMiddleware:
         if admitted is None:
             return _rejection()
         try:
-            await admitted.queue()
+            if not await admitted.queue():
+                return _rejection()
             response = await self._get_response(request)
             admitted.end(response.status_code)
         finally:

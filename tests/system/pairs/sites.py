@@ -32,9 +32,9 @@ ROOT = Path(__file__).parents[3]
 WORKERS = 2
 
 SERVERS = {
-    "gunicorn": "gunicorn mysite.wsgi --backlog 128 --bind 127.0.0.1:{port}",
+    "gunicorn": "gunicorn mysite.wsgi --bind 127.0.0.1:{port}",
     # On a busy machine, a worker takes longer to start than the five seconds that uvicorn allows.
-    "uvicorn": "uvicorn mysite.api:app --backlog 128 --port {port} --timeout-worker-healthcheck 60",
+    "uvicorn": "uvicorn mysite.api:app --port {port} --timeout-worker-healthcheck 60",
 }
 """The commands of `docs/guides/hosts.md`, for Django and for FastAPI."""
 

@@ -15,7 +15,6 @@ from typing import IO
 
 from microos._kernel.net.local import NAME, listener_pid
 from microos._kernel.workers.siblings import live_processes
-from microos._node.web.listener import BACKLOG
 from microos.auth import generate_secret
 from microos.errors import MicroosError
 from tests.support import resource_usage as system
@@ -115,7 +114,6 @@ class Server(ShopProcess):
                 f"--app-dir={ROOT}",
                 f"--port={self.http_port}",
                 f"--workers={self.worker_count}",
-                f"--backlog={BACKLOG}",
                 # By default, uvicorn kills a worker that takes five seconds to start or to respond.
                 f"--timeout-worker-healthcheck={RECOVERY_TIMEOUT:.0f}",
                 *self._arguments,
