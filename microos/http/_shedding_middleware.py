@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
+from starlette.applications import Starlette
 from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.responses import Response
@@ -46,7 +47,7 @@ class SheddingMiddleware:
     """Responds with 503 to the requests that would be late.
 
     Args:
-        router: The application or router whose routes are shed.
+        router: The application, or a router with only those of its routes that may be shed.
         get_node: Returns the open node or None, without blocking.
         split_by: A path parameter, each of whose values is judged on its own.
     """
@@ -58,6 +59,7 @@ class SheddingMiddleware:
         self._router = router
         self._get_node = get_node
         self._split_by = split_by
+        self._has_all_routes = isinstance(router, Starlette)
         self._shedders = RouteShedders()
         self._found: dict[tuple[str, str], _Match] = {}
         """Saves trying each route in turn, for the methods and paths that have no parameters."""
@@ -69,15 +71,20 @@ class SheddingMiddleware:
         return list(self._patterns_of(self._router, "", _reject))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        found = None
-        if scope["type"] == "http" and self._shedders.is_enabled_for(self._get_node()):
-            path = scope["path"]
-            if (root := scope.get("root_path")) and path.startswith(f"{root}/"):
-                path = path[len(root) :]
-            if path not in PATHS:
-                found = self._found.get((scope["method"], path)) or self._find(scope, path)
-        if found is None:
+        if scope["type"] != "http" or not self._shedders.is_enabled_for(self._get_node()):
             return await self._app(scope, receive, send)
+        path = scope["path"]
+        if (root := scope.get("root_path")) and path.startswith(f"{root}/"):
+            path = path[len(root) :]
+        if path in PATHS:
+            return await self._app(scope, receive, send)
+
+        found = self._found.get((scope["method"], path)) or self._find(scope, path)
+        if found is None:
+            # Middleware may yet rewrite the path. We have no route's latency to go by, but the
+            # listen queue is the same for all.
+            is_late = self._has_all_routes and self._shedders.is_late("*", scope)
+            return await (_reject if is_late else self._app)(scope, receive, send)
 
         pattern, match = found
         if not pattern.is_shed:
@@ -143,7 +150,7 @@ class SheddingMiddleware:
                 )
                 children = list(self._patterns_of(route.app, prefix + name, reject))
                 yield _RoutePattern(
-                    regex, METHODS, "", "", reject, self._app, children=children, is_host=is_host
+                    regex, METHODS, "", "", reject, self._app, False, children, is_host
                 )
 
 
@@ -157,7 +164,7 @@ def _first_match(patterns: list[_RoutePattern], scope: Scope, path: str) -> _Mat
         match = pattern.regex.match(text)
         if match is None or scope["method"] not in pattern.methods:
             continue
-        if pattern.children is None:
+        if not pattern.children:  # This includes a mounted application that we can't look into.
             return pattern, match
         rest = path if pattern.is_host else f"/{match['path']}"
         return _first_match(pattern.children, scope, rest)

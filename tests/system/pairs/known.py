@@ -21,10 +21,4 @@ DEFECTS = (
         symptoms=("doctor reports failed_tasks",),
         example="uvicorn embedded postgresql pause spike",
     ),
-    Defect(
-        "a WSGI site serves nobody after a spike",
-        needs="gunicorn spike",
-        symptoms=("visitors were turned away",),
-        example="gunicorn kafka postgresql pause spike",
-    ),
 )

@@ -531,3 +531,31 @@ def test_the_api_sheds_calls_and_serves_operators_without_the_default_threads(
         assert not [line for line in metrics if 'error="503"' in line]
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+@pytest.mark.parametrize(
+    ("is_exempt", "settings", "is_shed"),
+    [
+        (True, {}, False),
+        (False, {"http": {"latency_budget": 300}}, False),
+        (False, {"rpc": {"timeout": 300}}, True),
+    ],
+)
+def test_a_route_can_opt_out_and_has_its_own_budget(
+    is_exempt: bool, settings: Any, is_shed: bool
+) -> None:
+    app = FastAPI()
+    starlette.install(app, settings=microos.Settings.local(**settings))
+
+    async def route() -> None:
+        WorkClock.now += 0.01
+
+    app.post("/compute/{id}")(microos.http.shedding_exempt(route) if is_exempt else route)
+
+    async def main() -> None:
+        async with app.router.lifespan_context(app), client_of(app) as client:
+            time_by_work(app.state.microos)
+
+            assert bool(await spike(client, "/compute/{}")) == is_shed
+
+    asyncio.run(main())
