@@ -88,7 +88,8 @@ class AsgiSheddingMiddleware:
     async def _handle_unless_late(self, scope: Message, receive: Receive, send: Send) -> None:
         path = scope["path"].removeprefix(get_script_prefix(scope))
         if not _sheds_for_waiting(self._shedders, scope, scope["method"], path):
-            return await self._handle(scope, receive, send)
+            await self._handle(scope, receive, send)
+            return
         headers = [(k.lower().encode(), v.encode()) for k, v in REJECTION.headers.items()]
         await send({"type": "http.response.start", "status": 503, "headers": headers})
         await send({"type": "http.response.body", "body": REJECTION.body})
