@@ -28,6 +28,7 @@ from microos._base.security.console_logins import ConsoleLogins
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.access_control import AccessControl
+from microos._kernel.backpressure import Backpressure
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.feed.last_known import is_copy
 from microos._kernel.consensus.log import ReplicatedLog
@@ -91,6 +92,9 @@ class Kernel:
         self.telemetry = NodeTelemetry(local, self.tasks)
         self.state_machines = StateMachineRegistry(self.telemetry)
         self.engines = EngineMonitor(local, self.tasks, self.telemetry)
+        self.backpressure = Backpressure(
+            self.runtime.clock, self.tasks.portal, self.runtime.random("backpressure")
+        )
         if self.runtime.pid:  # A simulated node has no heap of its own.
             self.tasks.on_start(partial(keep_releasing_free_memory, self.runtime.clock))
 
@@ -123,6 +127,7 @@ class Kernel:
             self.calls.scheduler,
             self.tasks.portal,
             self.paths,
+            self.backpressure,
             window_max=limits.LOG_WRITE_WINDOW,
             baseline_max=LOG_BASELINE_MAX * self.transport.links.timeouts.latency_factor,
         )

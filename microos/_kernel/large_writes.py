@@ -32,13 +32,14 @@ from microos._base import limits, shared_state
 from microos._base.callbacks import do_nothing
 from microos._base.hashing import xxh3
 from microos._base.window import TransferWindow
+from microos._kernel.backpressure import Backpressure, is_background_work
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.handle import in_caller
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Scheduler, WaitQueue
 from microos._kernel.statistics import QueueStatistics
-from microos._kernel.write_shedding import WriteShedder
+from microos._kernel.write_shedding import WriteShedder, is_never_refused
 from microos.errors import NoQuorumError, OverloadedError, RejectedError, UncertainError
 
 E = TypeVar("E")
@@ -90,6 +91,7 @@ class LargeWriteQueue:
         scheduler: Scheduler,
         portal: Portal,
         paths: DataPaths[DataPath],
+        backpressure: Backpressure,
         *,
         window_min: int = 0,
         window_max: int,
@@ -100,6 +102,7 @@ class LargeWriteQueue:
         self._now = scheduler.now
         self._portal = portal
         self._paths = paths
+        self._backpressure = backpressure
         self.shedder = WriteShedder(scheduler.now)
         """Admits the destination's other writes, which don't wait here."""
 
@@ -149,8 +152,7 @@ class LargeWriteQueue:
         time_left = default_timeout if timeout is None else timeout
         must_follow = bool(self._held_keys) and any(key in self._held_keys for key in keys)
         if size <= limits.SMALL_WRITE_MAX and not must_follow:
-            with self.shedder.admit(kind, time_left):
-                return await write(encoded, time_left)
+            return await self.run_small(kind, partial(write, encoded), timeout, default_timeout)
 
         started_at = self._now()
         permit = _Permit(size, keys, time_left, waiting_since=started_at)
@@ -179,6 +181,26 @@ class LargeWriteQueue:
             raise
         finally:
             self._leave(permit)
+
+    @in_caller
+    async def run_small(
+        self,
+        kind: str | None,
+        write: Callable[[float], Awaitable[R]],
+        timeout: float | None,
+        default_timeout: float,
+    ) -> R:
+        """Make a write that needs no turn, unless it is shed. The arguments are as for `run`."""
+        if kind is None or not is_background_work() or is_never_refused():
+            time_left = default_timeout if timeout is None else timeout
+            with self.shedder.admit(kind, time_left):
+                return await write(time_left)
+
+        async def try_once(time_left: float) -> R:
+            with self.shedder.admit(kind, time_left):
+                return await write(time_left)
+
+        return await self._backpressure.run(kind, try_once, timeout, default_timeout, self._name)
 
     def _encode_again(self, encode: Callable[[], E], checksum: int) -> E:
         """Encode a value whose write has waited, and raise if it has changed since the call."""

@@ -58,6 +58,10 @@ def never_refused() -> Iterator[None]:
         _is_exempt.reset(token)
 
 
+def is_never_refused() -> bool:
+    return _is_exempt.get()
+
+
 def rejection_deadline(deadline: float, now: float) -> float:
     """Return by when the caller's write must finish, or `inf` if it must never be refused."""
     write = _current_write.get()

@@ -168,13 +168,12 @@ class CallStarter:
         self, contract: TypedContract, arguments: tuple[Any, ...], options: CallOptions
     ) -> Any:
         timeout, key, only = options
-        run = self._kernel.paths.run
-        call = self._routing.call_on
+        call = self._routing.call_from_caller
         if self._has_middleware:
-            return await run(call, contract, arguments, timeout, key, only, None, needs_loop=True)
+            return await call(contract, arguments, timeout, key, only)
         # Without middleware, nothing else needs the values, so they stay in the caller's thread.
         body = contract.encode(arguments)
-        response = await run(call, contract.encoded, (body,), timeout, key, only, None)
+        response = await call(contract.encoded, (body,), timeout, key, only)
         return response.decode(contract)
 
     def _receiver(self, scheduler: Scheduler, name: str, codec: Codec[T]) -> ItemReceiver[T]:

@@ -20,6 +20,7 @@ from microos._base.security.access import OWNER_NAME, actor
 from microos._base.types import Version
 from microos._base.values import UNTYPED
 from microos._base.values.tags import MARKER
+from microos._kernel.backpressure import is_background_work
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.config._access import document_resource, require_write
@@ -137,7 +138,14 @@ class ClusterDocuments:
     ) -> int:
         """Store an encoded value, or delete the value if `data` is None. See `Config.set`."""
         self.require_write(namespace, parse_path(path)[0])
-        return await self.commit(path, data, namespace, timeout, if_version, reason, secret)
+
+        async def commit(time_left: float) -> int:
+            return await self.commit(path, data, namespace, time_left, if_version, reason, secret)
+
+        if not is_background_work():
+            return await commit(timeout)
+        require_seconds("timeout", timeout)
+        return await self._kernel.backpressure.run("config changes", commit, timeout, TIMEOUT)
 
     async def commit(
         self,

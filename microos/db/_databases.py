@@ -187,16 +187,14 @@ class Databases(Handle):
         is_admin_operation = actor.get() is not None
         identity = nullcontext() if is_admin_operation else acting_as(None)
         discovery_deadline = self._clock.now() + DISCOVERY_TIMEOUT
-        # `call_on` takes all of its arguments by position, including those that we have no use for.
-        routing_key = selector = streams = None
-        call = (self._routing.call_on, endpoint, arguments, timeout, routing_key, selector, streams)
-        needs_loop = self._routing.has_middleware  # Middleware may use tasks or timeouts.
 
         try:
             with identity:
                 while True:
                     try:
-                        result: T = await self._kernel.paths.run(*call, needs_loop=needs_loop)
+                        result: T = await self._routing.call_from_caller(
+                            endpoint, arguments, timeout
+                        )
                         return result
                     except NoMemberError as error:
                         # Gossip about a database that has just been served may be on its way.

@@ -68,6 +68,7 @@ from microos.ring.scan import ScanPage
 
 K = TypeVar("K", bound=str | bytes)
 T = TypeVar("T")
+R = TypeVar("R")
 
 ConsistencyLevel = Literal["one", "quorum"]
 """How many replicas must respond to an operation: any one (`"one"`) or a majority (`"quorum"`)."""
@@ -146,7 +147,6 @@ class Bucket(Handle, Generic[T]):
         self._timeout = min(timeout, TIMEOUT_MAX)
         self._clock = clock
         self._large_writes = large_writes
-        self._shedder = large_writes.shedder
         self._codec: Codec[T] = storage_codec_of(type, f"bucket {name!r}")
 
     # Reading.
@@ -400,6 +400,13 @@ class Bucket(Handle, Generic[T]):
         """Return the name under which these writes are shed, or None if they never are."""
         return f"{operations} in bucket {self.name}"
 
+    def _unless_shed(
+        self, kind: str | None, write: Callable[[float], Awaitable[R]], timeout: float | None
+    ) -> Awaitable[R]:
+        """Make a write that is small whatever the value, and pass it its timeout."""
+        own_timeout = None if timeout is None else self._resolve_timeout(timeout)
+        return self._large_writes.run_small(kind, write, own_timeout, self._timeout)
+
     def _encode_value(self, key: str | bytes, value: T) -> bytes:
         """Encode a value, checking that this bucket will be able to decode it again.
 
@@ -585,11 +592,11 @@ class Bucket(Handle, Generic[T]):
                 of memory and can't store its tombstone.
         """
         condition = condition_of(if_absent=False, if_version=if_version)
-        wait = self._resolve_timeout(timeout)
         # A conditional delete is how a claim is released, and refusing that would block others.
         kind = self._kind("deletes") if condition is None else None
-        with self._shedder.admit(kind, wait):
-            return await self._put(
+
+        def write(wait: float) -> Awaitable[Version]:
+            return self._put(
                 key,
                 value=None,
                 ttl_ms=0,
@@ -598,6 +605,8 @@ class Bucket(Handle, Generic[T]):
                 consistency=consistency,
                 wait=wait,
             )
+
+        return await self._unless_shed(kind, write, timeout)
 
     @in_caller
     async def delete_many(
@@ -635,9 +644,11 @@ class Bucket(Handle, Generic[T]):
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected a list of keys, got {keys!r}; use delete() for a single key")
         entries = {key: (encode_key(key), None) for key in keys}
-        wait = self._resolve_timeout(timeout)
-        with self._shedder.admit(self._kind("bulk deletes"), wait):
-            return await self._write_many(entries, ttl_ms=0, consistency=consistency, wait=wait)
+
+        def write(wait: float) -> Awaitable[dict[K, Version]]:
+            return self._write_many(entries, ttl_ms=0, consistency=consistency, wait=wait)
+
+        return await self._unless_shed(self._kind("bulk deletes"), write, timeout)
 
     @in_caller
     async def update(
@@ -714,9 +725,10 @@ class Bucket(Handle, Generic[T]):
             data = self._encode_value(key, new_value)
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=data)
 
-        wait = self._resolve_timeout(timeout)
-        with self._shedder.admit(self._kind("updates"), wait):
-            await in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
+        def write(wait: float) -> Awaitable[object]:
+            return in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
+
+        await self._unless_shed(self._kind("updates"), write, timeout)
         # Each conflict leads to another attempt, so the last one is the one that was stored.
         return attempted_values[-1]
 
@@ -754,9 +766,11 @@ class Bucket(Handle, Generic[T]):
         """
         if self._can_increment(amount):
             new_ttl = validate_ttl(ttl)
-            wait = self._resolve_timeout(timeout)
-            with self._shedder.admit(self._kind("increments"), wait):
-                return await in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
+
+            def write(wait: float) -> Awaitable[int]:
+                return in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
+
+            return await self._unless_shed(self._kind("increments"), write, timeout)
         # Converting a primitive value runs none of the application's code, so any thread may do it.
         executor = run_inline if self._codec.is_primitive else caller_executor()
         return await self._update(key, lambda count: count + amount, 0, ttl, timeout, executor)
@@ -787,10 +801,12 @@ class Bucket(Handle, Generic[T]):
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=value_of(entry))
 
         encoded_key = encode_key(key)
-        wait = self._resolve_timeout(timeout)
+
+        def write(wait: float) -> Awaitable[object]:
+            return in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
+
         try:
-            with self._shedder.admit(self._kind("updates"), wait):
-                await in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
+            await self._unless_shed(self._kind("updates"), write, timeout)
         except _KeyAbsentError:
             return False
         return True

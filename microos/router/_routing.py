@@ -5,7 +5,7 @@ Applications configure and inspect it through `node.router` (`router/_router.py`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
@@ -14,6 +14,7 @@ from microos._base.telemetry.durations import CallDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.telemetry.trace_context import RemoteParent
 from microos._base.types import NodeId, is_in_region
+from microos._kernel.backpressure import is_background_work
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.outgoing import CallerStreams
 from microos._kernel.execution.handle import run_inline
@@ -178,6 +179,39 @@ class Routing:
             ValueError: If the endpoint name has no service prefix, or the timeout isn't positive.
         """
         return self._node_dispatcher.call(contract, arguments, timeout, key, only, streams)
+
+    def call_from_caller(
+        self,
+        contract: EndpointContract,
+        arguments: tuple[Any, ...],
+        timeout: float | None,
+        key: str | None = None,
+        only: InstanceSelector | None = None,
+    ) -> Awaitable[Any]:
+        """Like `call`, but on the data path of an `in_caller` coroutine, and without streams.
+
+        In a task or an event handler, the call waits and is repeated for as long as it is shed.
+        """
+        run = self._kernel.paths.run
+        needs_loop = self.has_middleware  # Middleware may use tasks or timeouts.
+        if not is_background_work():
+            return run(
+                self.call_on, contract, arguments, timeout, key, only, None, needs_loop=needs_loop
+            )
+
+        def try_once(time_left: float) -> Awaitable[Any]:
+            # The dispatcher may know the default better, if this is the endpoint's first call.
+            own = None if timeout is None else time_left
+            return run(
+                self.call_on, contract, arguments, own, key, only, None, needs_loop=needs_loop
+            )
+
+        default = self._shared.timeout
+        if (endpoint := self._endpoints.get(contract.name)) is not None:
+            default = endpoint.default_timeout(only, default)
+        return self._kernel.backpressure.run(
+            f"calls to {contract.name}", try_once, timeout, contract.timeout or default, repr(only)
+        )
 
     def call_on(self, path: DataPath | None, *call: Any) -> Coroutine[Any, Any, Any]:
         """Like `call`, but for `DataPaths.run`, and with all arguments passed by position."""

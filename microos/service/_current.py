@@ -144,12 +144,18 @@ class call_context(HandlerDeadline):
     __slots__ = ("_acting", "_deadline_token", "_node_token", "_user_token", "call")
 
     def __init__(
-        self, node: Any, call: Call, now: Callable[[], float], inherited_flags: int = 0
+        self,
+        node: Any,
+        call: Call,
+        now: Callable[[], float],
+        inherited_flags: int = 0,
+        waits_until: float = -inf,
     ) -> None:
         self.call: Call | None = call
         self._node_token = hosting_node.set(node)
         self.deadline = call.deadline
         self.inherited_flags = inherited_flags
+        self.waits_until = waits_until
         self._now = now
         self._deadline_token = current_deadline.set(self)
         self._acting = None if call.identity is None else acting_as(call.identity)
@@ -160,6 +166,7 @@ class call_context(HandlerDeadline):
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.deadline = inf
+        self.waits_until = -inf
         if kind is None:
             self._end()
         else:

@@ -776,10 +776,12 @@ class Lock(Handle):
         self._may_be_in_log = True
         self._is_request_applied = False
         try:
-            with log.shedder.admit(kind, timeout):
-                result = await log.execute(
-                    LockStateMachine, command, timeout=timeout, session=session
-                )
+            result = await log.large_writes.run_small(
+                kind,
+                lambda left: log.execute(LockStateMachine, command, timeout=left, session=session),
+                timeout,
+                default_timeout=self._sync._settings.wait,
+            )
         except UncertainError as error:
             # The caller needn't deal with the uncertainty. `_may_be_in_log` is still set, so
             # `_acquire_in` withdraws the request in case it was committed.

@@ -155,6 +155,7 @@ class LocalAttempt:
         self.is_strict = assignment.is_strict
         self.was_declined = assignment.was_declined
         self.has_ended = False
+        self.waits_until = -inf
         self._steps: AttemptSteps | None = None
         """Created on demand, so that a task without steps doesn't pay for it."""
         self._creating_steps = threading.Lock()
@@ -197,6 +198,7 @@ class LocalAttempt:
 
     async def _run(self) -> AttemptEnd:
         """Run the function until it ends, times out or is stopped, and wait for it to exit."""
+        self.waits_until = self._clock.now() + self._function.endpoint.options.timeout
         timeout_at = self._clock.now() + self._timeout
         if self.is_blocking and timeout_at < inf:
             # A thread can't be cancelled, so its timeout only raises an alarm. It gets no deadline,
@@ -277,6 +279,7 @@ class LocalAttempt:
             metadata=NO_METADATA,
             span=assignment.span,
             is_own=True,
+            waits_until=self.waits_until,
             on_start=self._note_start,
             span_fields={TASK_ID: assignment.id, "attempt": assignment.attempt},
         )

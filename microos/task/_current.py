@@ -79,6 +79,8 @@ class RunningAttempt(Protocol):
     was_declined: bool
     has_ended: bool
     """Whether the function has exited or been told to stop, so that no step may start."""
+    waits_until: float
+    """When the attempt times out, and so stops waiting for what is shed."""
 
     @property
     def task(self) -> CurrentTask: ...

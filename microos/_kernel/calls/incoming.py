@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from math import inf
 from types import MappingProxyType
 from typing import Any
 
@@ -47,6 +48,8 @@ class IncomingCall(msgspec.Struct, frozen=True):
     """Called in the application's thread when the handler starts to execute."""
     span_fields: Mapping[str, Any] | None = None
     """The fields of the handler's span, if the call delivers a durable event."""
+    waits_until: float = -inf
+    """Until when a task or an event handler waits if its own calls and writes are shed."""
 
 
 class HandlerStreams(msgspec.Struct, frozen=True):

@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from inspect import iscoroutinefunction
+from math import inf
 from typing import Any, TypeVar
 
 import trio
@@ -48,7 +49,7 @@ class HandlerDeadline:
         now: Reads the clock of the handler's node, from any thread.
     """
 
-    __slots__ = ("_now", "deadline", "inherited_flags")
+    __slots__ = ("_now", "deadline", "inherited_flags", "waits_until")
 
     def __init__(self, deadline: float, now: Callable[[], float]) -> None:
         self._now = now
@@ -58,6 +59,16 @@ class HandlerDeadline:
         """
         self.inherited_flags = 0
         """The flags of the handler's call that its own calls get too (`INHERITED`)."""
+        self.waits_until = -inf
+        """Until when the handler waits if its calls and writes are shed (`backpressure.py`).
+
+        Only tasks and event handlers do, and only until they return. This differs from `deadline`
+        for a `def` task, whose calls must keep working after its timeout.
+        """
+
+    def patience(self) -> float:
+        """Return the seconds until `waits_until`."""
+        return self.waits_until - self._now()
 
     def time_left(self) -> float:
         """Return the seconds until the deadline, which are negative once it has passed.

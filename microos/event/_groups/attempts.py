@@ -139,6 +139,7 @@ class Attempt(BatchJob):
             flags=flags,
             span=record.span,
             is_own=True,
+            waits_until=self.deadline,
             on_start=self._on_start,
             span_fields=self._span_fields(),
         )

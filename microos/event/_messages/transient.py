@@ -389,6 +389,7 @@ class MessageBus:
             metadata=NO_METADATA,
             span=envelope.span,
             is_own=True,
+            waits_until=deadline,
         )
 
         failure: str | None = None

@@ -83,6 +83,7 @@ def create_large_write_queue(kernel: Kernel, name: str) -> LargeWriteQueue:
         kernel.calls.scheduler,
         kernel.tasks.portal,
         kernel.paths,
+        kernel.backpressure,
         window_min=limits.KV_WRITE_WINDOW_MIN,
         window_max=limits.KV_WRITE_WINDOW_MAX,
     )

@@ -27,8 +27,15 @@ class Writes:
     def __init__(self, scheduler: TrioScheduler, nursery: trio.Nursery, window_max: int) -> None:
         portal: Any = SimpleNamespace(marshal=lambda function: function)
         paths: Any = SimpleNamespace(run=lambda wait, *rest, needs_loop: wait(None, *rest))
+        unused: Any = None  # These writes are no background work.
         self.queue = LargeWriteQueue(
-            "test", scheduler, portal, paths, window_max=window_max, baseline_max=LOG_BASELINE_MAX
+            "test",
+            scheduler,
+            portal,
+            paths,
+            unused,
+            window_max=window_max,
+            baseline_max=LOG_BASELINE_MAX,
         )
         self._nursery = nursery
         self.sent: dict[object, tuple[Any, float]] = {}

@@ -81,7 +81,12 @@ class Local:
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner("kv.updates", random.Random(1))
         unused: Any = None  # No write has to wait, because each one completes immediately.
         self.large_writes = LargeWriteQueue(
-            "kv.large_writes", self.scheduler, unused, unused, window_max=limits.KV_WRITE_WINDOW_MAX
+            "kv.large_writes",
+            self.scheduler,
+            unused,
+            unused,
+            unused,
+            window_max=limits.KV_WRITE_WINDOW_MAX,
         )
 
     def deadline_after(self, seconds: float) -> float:

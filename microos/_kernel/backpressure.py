@@ -1,0 +1,299 @@
+"""Makes background work wait when its calls and writes are shed.
+
+Shedding suits a caller who can go away. A task or an event handler can't: it would fail, use up an
+attempt, and make room for the next one to do the same. So it waits and tries again instead. It
+keeps its slot meanwhile, which stops its worker from taking more.
+
+    operation ─▶ waiting ─▶ running ─▶ result, or any other error
+                    ▲          │ shed
+                    └─ pause ◀─┘
+
+If each one simply slept and retried, a backlog would flood the callee with retries, and most would
+starve: room appears when a call ends, and the next task in that slot would take it first. So a
+node's background operations on one target share a *line*, which lets a *window* of them run at a
+time. The window has no limit until one is shed, and the line is forgotten once it is empty.
+
+Source: Jacobson, "Congestion Avoidance and Control" (1988), for starting one operation when another
+ends; Brakmo and Peterson, "TCP Vegas" (1995), for letting the delay stop the window's growth.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass, field
+from itertools import count
+from math import inf
+from typing import TypeVar
+
+import trio
+
+from microos._base import shared_state
+from microos._base.backoff import Backoff
+from microos._base.clock import Clock
+from microos._base.exceptions import is_raised_as
+from microos._base.shedding import RETRY_AFTER
+from microos._base.types import RandomSource
+from microos._kernel.execution.handle import current_deadline, in_caller, in_node
+from microos._kernel.execution.portal.portal import Portal
+from microos.errors import (
+    MicroosError,
+    NoQuorumError,
+    OverloadedError,
+    RejectedError,
+    UncertainError,
+)
+
+R = TypeVar("R")
+
+PAUSE = Backoff(0.1, RETRY_AFTER, jitter=(0.5, 1.0))
+"""How long an operation waits after each time that it is shed."""
+
+GROWTH = 0.25
+"""An operation that meets no queue widens the window by this much."""
+
+DELAY_SHARE = 0.25
+"""The window stops growing once operations spend this share of their spare time in a queue."""
+
+RESERVE_SHARE = 0.25
+"""The share of its time that an operation keeps for its last try, up to its default timeout."""
+
+STALL_MAX = 600.0
+"""Without any timeout, an operation gives up once its line has stood still for so many seconds."""
+
+
+def is_background_work() -> bool:
+    """Return whether the caller is a task or an event handler that still has time to wait."""
+    handler = current_deadline.get()
+    return handler is not None and handler.patience() > 0.0
+
+
+@dataclass(order=True, unsafe_hash=True)
+class _Place:
+    """One operation's place in a line. Whoever has to give up first goes first."""
+
+    give_up_at: float
+    number: int
+    is_called: trio.Event | None = field(default=None, compare=False)
+    """Set when its turn comes, if it is waiting for that in the node's thread."""
+    has_left: bool = field(default=False, compare=False)
+
+
+class _Line:
+    """A node's background operations on one target. Hold `shared_state.lock` to use it."""
+
+    def __init__(self, wake: Callable[[trio.Event], object]) -> None:
+        self._wake = wake
+        self.users = 0
+        self.moved_at = -inf
+        """When an operation last succeeded."""
+        self.running: dict[_Place, float] = {}
+        """The operations that have their turn, and when that ends at the latest."""
+        self._waiting: list[_Place] = []
+        self._window = inf
+        self._quickest = inf
+        """Our best guess at the latency without a queue."""
+
+    def enter(self, place: _Place) -> None:
+        """Queue an operation. One that has had its turn gives that up, but keeps its rank."""
+        self.running.pop(place, None)
+        insort(self._waiting, place)
+        self._advance()
+
+    def leave(self, place: _Place) -> None:
+        place.has_left = True
+        self.running.pop(place, None)
+        index = bisect_left(self._waiting, place)
+        if self._waiting[index : index + 1] == [place]:
+            del self._waiting[index]
+        self._advance()
+
+    def end_overdue_turns(self, now: float) -> None:
+        """Keep a call with a very long timeout, such as a long poll, from holding up the rest."""
+        self.running = {place: until for place, until in self.running.items() if until > now}
+        self._advance()
+
+    def _advance(self) -> None:
+        while self._waiting and len(self.running) + 1 <= self._window:
+            place = self._waiting.pop(0)
+            self.running[place] = inf
+            if place.is_called is not None:
+                self._wake(place.is_called)
+
+    def record_shed(self) -> None:
+        self._window = max(1.0, min(self._window, len(self.running)) - 1)
+
+    def record_timeout(self) -> None:
+        self._window = max(1.0, self._window - 1)
+
+    def record_answer(self, sent_at: float, now: float, timeout: float) -> None:
+        latency = now - sent_at
+        self.moved_at = now
+        # An operation that ran alone met no queue of ours, so the target itself takes that long.
+        is_alone = self._window < 1 + GROWTH
+        self._quickest = latency if is_alone else min(self._quickest, latency)
+        # Growing until we are shed again would keep the callee full, so that it refused visitors.
+        # It also lifts its limit now and then, and our calls would then queue until they time out.
+        accepted_delay = DELAY_SHARE * max(timeout - self._quickest, self._quickest)
+        step = GROWTH * max(-1.0, 1 - (latency - self._quickest) / (accepted_delay or inf))
+        if step < 0 or self._waiting:  # A window that isn't used up has proved nothing.
+            self._window = max(1.0, self._window + step)
+
+
+class Backpressure:
+    """Runs the calls and writes of a node's tasks and event handlers, from any thread."""
+
+    def __init__(self, clock: Clock, portal: Portal, random: RandomSource) -> None:
+        self._clock = clock
+        self._random = random
+        self._wake = portal.marshal(trio.Event.set)
+        self._numbers = count()
+        self._lines: dict[Hashable, _Line] = {}
+
+    @in_caller
+    async def run(
+        self,
+        target: str,
+        operation: Callable[[float], Awaitable[R]],
+        timeout: float | None,
+        default_timeout: float,
+        variant: Hashable = None,
+    ) -> R:
+        """Return the result of an operation, which background work repeats while it is shed.
+
+        Args:
+            target: What is shed as one, such as "calls to orders.place".
+            operation: Makes one try, given its timeout in seconds.
+            timeout: The caller's own timeout in seconds, which covers all tries, or None.
+            default_timeout: The seconds that each try gets otherwise.
+            variant: Tells apart targets of the same name, one of which may have room.
+
+        Raises:
+            OverloadedError: If the time ran out. The operation had no effect.
+        """
+        time_left = default_timeout if timeout is None else timeout
+        handler = current_deadline.get()
+        if handler is None or not (handler.patience() > 0.0 and time_left > 0.0):
+            return await operation(time_left)
+
+        # Give up early, because a try that left just before the deadline would be uncertain.
+        started_at = self._clock.now()
+        patience = min(handler.patience(), inf if timeout is None else timeout)
+        reserve = min(RESERVE_SHARE * patience, default_timeout)
+        give_up_at = started_at + patience - (reserve if patience < inf else 0.0)
+
+        key = (target, variant)
+        with shared_state.lock:
+            place = _Place(give_up_at, next(self._numbers))
+            line = self._lines.get(key)
+            if line is None:
+                line = self._lines[key] = _Line(self._wake)
+            line.users += 1
+            line.enter(place)
+        try:
+            refusal = ""
+            for sheds in count():
+                if sheds or place not in line.running:
+                    if not await self._wait(line, place, sheds, started_at):
+                        break
+                    if timeout is not None:
+                        time_left = started_at + timeout - self._clock.now()
+                    if time_left <= 0.0:  # The caller's event loop was blocked.
+                        break
+                try:
+                    return await self._try(line, place, operation, time_left, default_timeout)
+                except MicroosError as error:
+                    if not (_was_shed(error) and is_background_work()):
+                        raise
+                    refusal = f"; the last refusal was: {error}"
+        finally:
+            with shared_state.lock:
+                line.leave(place)
+                line.users -= 1
+                if not line.users:
+                    del self._lines[key]
+
+        if give_up_at == inf:
+            limit = f"none has succeeded for {STALL_MAX:g} s; run `microos doctor`"
+        elif patience == timeout:
+            limit = "its `timeout` has nearly run out; increase or omit that, or add capacity"
+        else:
+            limit = (
+                "the timeout of its task or handler has nearly run out; increase that, lower the "
+                "`concurrency`, or add capacity"
+            )
+        raise OverloadedError(
+            f"nothing was started: {target} are being shed, and this one has waited for "
+            f"{self._clock.now() - started_at:.1f} s, but {limit}{refusal}",
+            reason="shed",
+            retry_after=RETRY_AFTER,
+        )
+
+    async def _try(
+        self,
+        line: _Line,
+        place: _Place,
+        operation: Callable[[float], Awaitable[R]],
+        timeout: float,
+        default_timeout: float,
+    ) -> R:
+        """Run an operation once, and adjust the window to its outcome."""
+        sent_at = self._clock.now()
+        with shared_state.lock:
+            line.running[place] = sent_at + default_timeout
+        try:
+            result = await operation(timeout)
+        except MicroosError as error:
+            with shared_state.lock:
+                if _was_shed(error):
+                    line.record_shed()
+                elif isinstance(error, UncertainError):
+                    line.record_timeout()
+                elif isinstance(error, RejectedError):  # This is an answer like any other.
+                    line.record_answer(sent_at, self._clock.now(), default_timeout)
+            raise
+        with shared_state.lock:
+            line.record_answer(sent_at, self._clock.now(), default_timeout)
+        return result
+
+    async def _wait(self, line: _Line, place: _Place, sheds: int, since: float) -> bool:
+        """Wait for an operation's turn, and return False if its time runs out first."""
+        try:
+            return await in_node(self._wait_in_node(line, place, sheds, since))
+        except UncertainError as error:
+            # A stopping node reports this for all that it was running, but we were only waiting.
+            raise NoQuorumError(
+                "nothing was started: the handler was cancelled, or its node has stopped",
+                reason="stopped",
+            ) from error
+
+    async def _wait_in_node(self, line: _Line, place: _Place, sheds: int, since: float) -> bool:
+        clock = self._clock
+        if sheds:
+            # Keep our turn during the pause, or the next in line would be shed in our stead.
+            pause = PAUSE.jittered_delay(sheds - 1, self._random)
+            await clock.sleep_until(min(clock.now() + pause, place.give_up_at))
+        with shared_state.lock:
+            is_called = place.is_called = trio.Event()
+            if sheds and not place.has_left:  # A cancellation reaches this thread late.
+                line.enter(place)
+
+        # Code that outlives its attempt stops waiting, and gets one try like any other caller.
+        while is_background_work() or clock.now() >= place.give_up_at:
+            now = clock.now()
+            give_up_at = place.give_up_at
+            if give_up_at == inf:
+                give_up_at = max(since, line.moved_at) + STALL_MAX
+            if now >= give_up_at:
+                return False
+            with shared_state.lock:
+                line.end_overdue_turns(now)
+                if place in line.running:
+                    break
+            with clock.timeout_at(min(give_up_at, now + RETRY_AFTER)):
+                await is_called.wait()
+        return True
+
+
+def _was_shed(error: MicroosError) -> bool:
+    return is_raised_as(error, OverloadedError) and error.reason == "shed"
