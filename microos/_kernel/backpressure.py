@@ -191,7 +191,7 @@ class Backpressure:
             line.users += 1
             line.enter(place)
         try:
-            refusal = ""
+            rejection = ""
             for sheds in count():
                 if sheds or place not in line.running:
                     if not await self._wait(line, place, sheds, started_at):
@@ -205,7 +205,7 @@ class Backpressure:
                 except MicroosError as error:
                     if not (_was_shed(error) and is_background_work()):
                         raise
-                    refusal = f"; the last refusal was: {error}"
+                    rejection = f"; the last rejection was: {error}"
         finally:
             with shared_state.lock:
                 line.leave(place)
@@ -224,7 +224,7 @@ class Backpressure:
             )
         raise OverloadedError(
             f"nothing was started: {target} are being shed, and this one has waited for "
-            f"{self._clock.now() - started_at:.1f} s, but {limit}{refusal}",
+            f"{self._clock.now() - started_at:.1f} s, but {limit}{rejection}",
             reason="shed",
             retry_after=RETRY_AFTER,
         )
