@@ -22,6 +22,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import count
 from math import inf
 from typing import TypeVar
@@ -31,12 +32,13 @@ import trio
 from microos._base import shared_state
 from microos._base.backoff import Backoff
 from microos._base.clock import Clock
-from microos._base.exceptions import is_raised_as
+from microos._base.exceptions import is_overload, is_raised_as
 from microos._base.shedding import RETRY_AFTER
 from microos._base.types import RandomSource
 from microos._kernel.execution.handle import current_deadline, in_caller, in_node
 from microos._kernel.execution.portal.portal import Portal
 from microos.errors import (
+    CircuitOpenError,
     MicroosError,
     NoQuorumError,
     OverloadedError,
@@ -58,8 +60,11 @@ DELAY_SHARE = 0.25
 RESERVE_SHARE = 0.25
 """The share of its time that an operation keeps for its last try, up to its default timeout."""
 
-STALL_MAX = 600.0
-"""Without any timeout, an operation gives up once its line has stood still for so many seconds."""
+CIRCUIT_PATIENCE = 30.0
+"""An open circuit is waited out for this many seconds after calls have begun to time out."""
+
+LINES_MAX = 1024
+"""The number of targets whose lines are remembered."""
 
 
 def is_background_work() -> bool:
@@ -84,24 +89,29 @@ class _Line:
 
     def __init__(self, wake: Callable[[trio.Event], object]) -> None:
         self._wake = wake
-        self.users = 0
-        self.moved_at = -inf
-        """When an operation last succeeded."""
+        self._places: set[_Place] = set()
         self.running: dict[_Place, float] = {}
         """The operations that have their turn, and when that ends at the latest."""
         self._waiting: list[_Place] = []
         self._window = inf
         self._quickest = inf
         """Our best guess at the latency without a queue."""
+        self._answered_at = -inf
+        self._timed_out_at = -inf
+        """When the first operation timed out, among those since the last answer."""
 
     def enter(self, place: _Place) -> None:
         """Queue an operation. One that has had its turn gives that up, but keeps its rank."""
+        self._places.add(place)
         self.running.pop(place, None)
         insort(self._waiting, place)
         self._advance()
 
     def leave(self, place: _Place) -> None:
         place.has_left = True
+        self._places.discard(place)
+        if not self._places:  # An overload that has ended mustn't hold back the next burst.
+            self._window = self._quickest = inf
         self.running.pop(place, None)
         index = bisect_left(self._waiting, place)
         if self._waiting[index : index + 1] == [place]:
@@ -120,15 +130,26 @@ class _Line:
             if place.is_called is not None:
                 self._wake(place.is_called)
 
+    def lacks_room(self, error: MicroosError, now: float) -> bool:
+        """Return whether an operation was turned away, unstarted, because its target is full."""
+        if type(error) is CircuitOpenError:
+            # A backlog's first calls all leave at once, and can time out before shedding begins.
+            # That opens the circuit of a healthy service, and the whole backlog would then fail in
+            # an instant. A service that really hangs never answers, and so is only excused once.
+            return now < self._timed_out_at + CIRCUIT_PATIENCE
+        return is_raised_as(error, OverloadedError) and is_overload(error)
+
     def record_shed(self) -> None:
         self._window = max(1.0, min(self._window, len(self.running)) - 1)
 
-    def record_timeout(self) -> None:
+    def record_timeout(self, now: float) -> None:
+        if self._answered_at >= self._timed_out_at:
+            self._timed_out_at = now
         self._window = max(1.0, self._window - 1)
 
     def record_answer(self, sent_at: float, now: float, timeout: float) -> None:
         latency = now - sent_at
-        self.moved_at = now
+        self._answered_at = now
         # An operation that ran alone met no queue of ours, so the target itself takes that long.
         is_alone = self._window < 1 + GROWTH
         self._quickest = latency if is_alone else min(self._quickest, latency)
@@ -146,9 +167,9 @@ class Backpressure:
     def __init__(self, clock: Clock, portal: Portal, random: RandomSource) -> None:
         self._clock = clock
         self._random = random
-        self._wake = portal.marshal(trio.Event.set)
+        wake = portal.marshal(trio.Event.set)
         self._numbers = count()
-        self._lines: dict[Hashable, _Line] = {}
+        self._line_of = lru_cache(LINES_MAX)(lambda target, variant: _Line(wake))
 
     @in_caller
     async def run(
@@ -180,21 +201,17 @@ class Backpressure:
         started_at = self._clock.now()
         patience = min(handler.patience(), inf if timeout is None else timeout)
         reserve = min(RESERVE_SHARE * patience, default_timeout)
-        give_up_at = started_at + patience - (reserve if patience < inf else 0.0)
+        give_up_at = started_at + patience - reserve if patience < inf else inf
 
-        key = (target, variant)
         with shared_state.lock:
             place = _Place(give_up_at, next(self._numbers))
-            line = self._lines.get(key)
-            if line is None:
-                line = self._lines[key] = _Line(self._wake)
-            line.users += 1
+            line = self._line_of(target, variant)
             line.enter(place)
         try:
             rejection = ""
             for sheds in count():
                 if sheds or place not in line.running:
-                    if not await self._wait(line, place, sheds, started_at):
+                    if not await self._wait(line, place, sheds):
                         break
                     if timeout is not None:
                         time_left = started_at + timeout - self._clock.now()
@@ -203,18 +220,15 @@ class Backpressure:
                 try:
                     return await self._try(line, place, operation, time_left, default_timeout)
                 except MicroosError as error:
-                    if not (_was_shed(error) and is_background_work()):
+                    if not (line.lacks_room(error, self._clock.now()) and is_background_work()):
                         raise
                     rejection = f"; the last rejection was: {error}"
         finally:
             with shared_state.lock:
                 line.leave(place)
-                line.users -= 1
-                if not line.users:
-                    del self._lines[key]
 
-        if give_up_at == inf:
-            limit = f"none has succeeded for {STALL_MAX:g} s; run `microos doctor`"
+        if not is_background_work():
+            limit = "its task or handler has ended"
         elif patience == timeout:
             limit = "its `timeout` has nearly run out; increase or omit that, or add capacity"
         else:
@@ -245,10 +259,10 @@ class Backpressure:
             result = await operation(timeout)
         except MicroosError as error:
             with shared_state.lock:
-                if _was_shed(error):
+                if line.lacks_room(error, self._clock.now()):
                     line.record_shed()
-                elif isinstance(error, UncertainError):
-                    line.record_timeout()
+                elif isinstance(error, UncertainError) and error.reason == "deadline":
+                    line.record_timeout(self._clock.now())
                 elif isinstance(error, RejectedError):  # This is an answer like any other.
                     line.record_answer(sent_at, self._clock.now(), default_timeout)
             raise
@@ -256,10 +270,10 @@ class Backpressure:
             line.record_answer(sent_at, self._clock.now(), default_timeout)
         return result
 
-    async def _wait(self, line: _Line, place: _Place, sheds: int, since: float) -> bool:
-        """Wait for an operation's turn, and return False if its time runs out first."""
+    async def _wait(self, line: _Line, place: _Place, sheds: int) -> bool:
+        """Wait for an operation's turn, and return False if its time or its attempt ends first."""
         try:
-            return await in_node(self._wait_in_node(line, place, sheds, since))
+            return await in_node(self._wait_in_node(line, place, sheds))
         except UncertainError as error:
             # A stopping node reports this for all that it was running, but we were only waiting.
             raise NoQuorumError(
@@ -267,7 +281,7 @@ class Backpressure:
                 reason="stopped",
             ) from error
 
-    async def _wait_in_node(self, line: _Line, place: _Place, sheds: int, since: float) -> bool:
+    async def _wait_in_node(self, line: _Line, place: _Place, sheds: int) -> bool:
         clock = self._clock
         if sheds:
             # Keep our turn during the pause, or the next in line would be shed in our stead.
@@ -278,22 +292,12 @@ class Backpressure:
             if sheds and not place.has_left:  # A cancellation reaches this thread late.
                 line.enter(place)
 
-        # Code that outlives its attempt stops waiting, and gets one try like any other caller.
-        while is_background_work() or clock.now() >= place.give_up_at:
-            now = clock.now()
-            give_up_at = place.give_up_at
-            if give_up_at == inf:
-                give_up_at = max(since, line.moved_at) + STALL_MAX
-            if now >= give_up_at:
-                return False
+        # Nothing cancels a thread, or an asyncio task that outlives its attempt, so keep checking.
+        while is_background_work() and (now := clock.now()) < place.give_up_at:
             with shared_state.lock:
                 line.end_overdue_turns(now)
                 if place in line.running:
-                    break
-            with clock.timeout_at(min(give_up_at, now + RETRY_AFTER)):
+                    return True
+            with clock.timeout_at(min(place.give_up_at, now + RETRY_AFTER)):
                 await is_called.wait()
-        return True
-
-
-def _was_shed(error: MicroosError) -> bool:
-    return is_raised_as(error, OverloadedError) and error.reason == "shed"
+        return False

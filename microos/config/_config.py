@@ -311,7 +311,7 @@ class Config(Handle):
         reason: str = "",
         secret: bool = False,
         namespace: str | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
     ) -> int:
         """Set the value at `path` for the whole cluster, and return the document's new version.
 
@@ -324,7 +324,7 @@ class Config(Handle):
             secret: If true, encrypt the value with the cluster secret. The value is decrypted
                 transparently when it is read. Defaults to false.
             namespace: The only namespace to use. By default, `config.namespace` applies.
-            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5 for each try.
 
         Raises:
             ConflictError: If the document is not at `if_version`.
@@ -357,7 +357,7 @@ class Config(Handle):
         if_version: int | None = None,
         reason: str = "",
         namespace: str | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
     ) -> int:
         """Delete the document or field at `path`, and return the document's new version.
 
@@ -370,7 +370,7 @@ class Config(Handle):
                 unconditional.
             reason: An optional comment for the history and the audit trail.
             namespace: The only namespace to use. By default, `config.namespace` applies.
-            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5 for each try.
         """
         namespace = self._target(namespace)
         return await self._cluster.write(

@@ -20,7 +20,6 @@ from microos._base.security.access import OWNER_NAME, actor
 from microos._base.types import Version
 from microos._base.values import UNTYPED
 from microos._base.values.tags import MARKER
-from microos._kernel.backpressure import is_background_work
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.config._access import document_resource, require_write
@@ -130,7 +129,7 @@ class ClusterDocuments:
         path: str,
         data: bytes | None,
         namespace: str,
-        timeout: float,
+        timeout: float | None,
         *,
         if_version: int | None = None,
         reason: str = "",
@@ -138,33 +137,30 @@ class ClusterDocuments:
     ) -> int:
         """Store an encoded value, or delete the value if `data` is None. See `Config.set`."""
         self.require_write(namespace, parse_path(path)[0])
-
-        async def commit(time_left: float) -> int:
-            return await self.commit(path, data, namespace, time_left, if_version, reason, secret)
-
-        if not is_background_work():
-            return await commit(timeout)
-        require_seconds("timeout", timeout)
-        return await self._kernel.backpressure.run("config changes", commit, timeout, TIMEOUT)
+        return await self.commit(path, data, namespace, timeout, if_version, reason, secret)
 
     async def commit(
         self,
         path: str,
         data: bytes | None,
         namespace: str,
-        timeout: float,
+        timeout: float | None,
         if_version: int | None,
         reason: str = "",
         secret: bool = False,
     ) -> int:
         """Like `write`, for a change that has already been authorized."""
-        require_seconds("timeout", timeout)
+        if timeout is not None:
+            require_seconds("timeout", timeout)
         command = self.build_command(path, data, namespace, if_version, reason, secret)
-        with (
-            self._kernel.log.shedder.admit("config changes", timeout),
-            self._kernel.telemetry.recorder.span("config", f"change {command.name}"),
-        ):
-            written = await self._kernel.log.execute(ConfigStateMachine, command, timeout=timeout)
+        log = self._kernel.log
+        with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
+            written = await log.large_writes.run_small(
+                "config changes",
+                lambda time_left: log.execute(ConfigStateMachine, command, timeout=time_left),
+                timeout,
+                TIMEOUT,
+            )
         return written.version
 
     def build_command(

@@ -242,7 +242,7 @@ class ConfigValue(Handle, Generic[T]):
 
     @in_caller
     async def set(
-        self, value: T, *, if_version: int | None = None, timeout: float = TIMEOUT
+        self, value: T, *, if_version: int | None = None, timeout: float | None = None
     ) -> int:
         """Set the value for the whole cluster, and return the document's new version.
 
@@ -252,7 +252,7 @@ class ConfigValue(Handle, Generic[T]):
             value: An instance of the declared type.
             if_version: Write only if the document is at this version. Pass 0 to write only if the
                 document doesn't exist. By default, the write is unconditional.
-            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5 for each try.
 
         Raises:
             TypeError: If the value is not of the declared type.

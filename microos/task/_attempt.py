@@ -23,6 +23,7 @@ from microos._base.types import NodeId
 from microos._base.values.secrets import without_marker
 from microos._endpoints.remote import CrossingTaskError
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
+from microos._kernel.execution.handle import HandlerDeadline
 from microos._kernel.execution.portal.activity import Activity
 from microos._kernel.execution.portal.portal import Portal
 from microos.errors import MicroosError, RejectedError, RemoteError
@@ -155,7 +156,7 @@ class LocalAttempt:
         self.is_strict = assignment.is_strict
         self.was_declined = assignment.was_declined
         self.has_ended = False
-        self.waits_until = -inf
+        self.step_deadline = HandlerDeadline(inf, host.clock.now)
         self._steps: AttemptSteps | None = None
         """Created on demand, so that a task without steps doesn't pay for it."""
         self._creating_steps = threading.Lock()
@@ -187,6 +188,7 @@ class LocalAttempt:
     def stop(self, reason: str, *, has_lease: bool = True) -> None:
         self._stop_reason = reason
         self.has_ended = True
+        self.step_deadline.waits_until = -inf
         if self._scope is not None:
             self._scope.cancel()
 
@@ -198,7 +200,7 @@ class LocalAttempt:
 
     async def _run(self) -> AttemptEnd:
         """Run the function until it ends, times out or is stopped, and wait for it to exit."""
-        self.waits_until = self._clock.now() + self._function.endpoint.options.timeout
+        self.step_deadline.waits_until = self._clock.now() + self._function.endpoint.options.timeout
         timeout_at = self._clock.now() + self._timeout
         if self.is_blocking and timeout_at < inf:
             # A thread can't be cancelled, so its timeout only raises an alarm. It gets no deadline,
@@ -245,6 +247,7 @@ class LocalAttempt:
             error = raised
         finally:
             running_attempt.reset(context_token)
+            self.step_deadline.waits_until = -inf
 
         # Cancelling the scope only ends our wait. The function may live on in another thread.
         may_be_running = self._result is None and error is None
@@ -279,7 +282,7 @@ class LocalAttempt:
             metadata=NO_METADATA,
             span=assignment.span,
             is_own=True,
-            waits_until=self.waits_until,
+            waits_until=self.step_deadline.waits_until,
             on_start=self._note_start,
             span_fields={TASK_ID: assignment.id, "attempt": assignment.attempt},
         )

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from numbers import Real
 from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
+from microos._kernel.execution.handle import HandlerDeadline
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.telemetry.log_record import safe_str
@@ -79,8 +80,8 @@ class RunningAttempt(Protocol):
     was_declined: bool
     has_ended: bool
     """Whether the function has exited or been told to stop, so that no step may start."""
-    waits_until: float
-    """When the attempt times out, and so stops waiting for what is shed."""
+    step_deadline: HandlerDeadline
+    """Lets a step wait for what is shed, even in a thread that lacks the task's context."""
 
     @property
     def task(self) -> CurrentTask: ...

@@ -18,7 +18,6 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from hashlib import blake2b
-from math import inf
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args, get_origin
 
@@ -34,7 +33,7 @@ from microos._base.values import Codec, InvalidValueError, hints_of, storage_cod
 from microos._base.values.secrets import add_marker, without_marker
 from microos._endpoints.remote import DECLARATION, CrossingTaskError, contract_of, reject_coroutine
 from microos._kernel.execution.current_node import hosting_node, using_node
-from microos._kernel.execution.handle import HandlerDeadline, current_deadline, in_caller, in_node
+from microos._kernel.execution.handle import current_deadline, in_caller, in_node
 from microos._kernel.execution.portal.activity import current_activity
 from microos._kernel.execution.portal.proxy import FrontEnd, SameLoopAdapter
 from microos._kernel.execution.portal.threads import is_thread_abandoned
@@ -270,14 +269,11 @@ class AttemptSteps:
         """Set a step's context, because a thread pool doesn't pass on that of the task."""
         step_token = _current_step.set(name)
         attempt_token = running_attempt.set(self._attempt)
-        own = HandlerDeadline(inf, self._clock.now)
-        own.waits_until = self._attempt.waits_until
-        handler_token = current_deadline.set(current_deadline.get() or own)
+        handler_token = current_deadline.set(current_deadline.get() or self._attempt.step_deadline)
         try:
             with using_node(hosting_node.get() or self._node()):
                 yield
         finally:
-            own.waits_until = -inf
             with suppress(ValueError):  # The garbage collector closes it in another context.
                 current_deadline.reset(handler_token)
                 running_attempt.reset(attempt_token)

@@ -79,9 +79,7 @@ class ReplicatedLog:
         self._paths = paths
         self.large_writes = large_writes
         """Where the application's events, tasks and durable values wait before they get here."""
-        self.shedder = large_writes.shedder
-        """Refuses the application's commands under overload. `submit` alone never does."""
-        self.shedder.is_reachable = lambda: self.has_leader
+        large_writes.shedder.is_reachable = lambda: self.has_leader
         self._current = current
         self._explain = explain
 
