@@ -210,3 +210,8 @@ def fail_with_a_document() -> None:
 @service.task
 def count_documents() -> tuple[int, bool]:
     return len(documents), gc.isenabled()
+
+
+@service.task(attempts=1)
+def call_printer() -> Any:
+    return microos.current_node().call(microos.remote("printer.render", returns=int))

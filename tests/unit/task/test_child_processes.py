@@ -23,6 +23,7 @@ from microos._base import limits, platform
 from microos._kernel.execution.current_node import lazy_nodes
 from microos._kernel.net.local import WORKERS_DIRECTORY
 from tests.support.processes import Processes, eventually
+from tests.support.shedding import Shedding
 from tests.unit.task import jobs
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
@@ -445,3 +446,19 @@ def test_an_exception_or_a_timeout_in_a_child_is_retried_only_if_it_is_listed() 
             with pytest.raises(RemoteError, match=problem):
                 handle.result(timeout=PATIENCE)
             assert handle.status().attempts == 2
+
+
+def test_a_child_waits_when_its_call_is_shed(monkeypatch: pytest.MonkeyPatch) -> None:
+    shedding = Shedding(monkeypatch, "printer.render")
+    printer = Service("printer")
+
+    @printer.rpc
+    def render() -> int:
+        return 1
+
+    with blocking.open(jobs.service, printer, settings=Settings.local()) as node:
+        handle = node.tasks.enqueue(jobs.call_printer)
+        eventually(lambda: shedding.counts["printer.render"] > 1, "the call has been repeated")
+        shedding.full.clear()
+
+        assert handle.result(timeout=PATIENCE) == 1

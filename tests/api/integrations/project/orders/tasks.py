@@ -6,7 +6,9 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import patch
 
 import django
 from asgiref.sync import async_to_sync, sync_to_async
@@ -15,6 +17,7 @@ from django.core.cache import cache
 from django.db import connection
 
 import microos
+from microos._kernel.write_shedding import WriteShedder
 from microos._node.internals import features_of
 from microos.integrations.django import node
 
@@ -165,6 +168,21 @@ def double_in_both_ways():
         return await microos.current_node().call(double, 2)
 
     return [microos.current_node().call(double, 1), async_to_sync(in_loop)()]
+
+
+@task
+def write_while_shed():
+    def shed_twice():
+        refusals = [microos.OverloadedError("full", reason="shed") for _ in range(2)]
+        return patch.object(WriteShedder, "admit", side_effect=[*refusals, nullcontext()])
+
+    async def in_loop():
+        await microos.current_node().config.set("shed", 2)
+
+    with shed_twice():
+        microos.current_node().config.set("shed", 1)
+    with shed_twice():
+        async_to_sync(in_loop)()
 
 
 def read_cache(key):

@@ -51,6 +51,10 @@ class BackendChecks:
     def check_that_a_child_gets_the_api_that_suits_its_code(self):
         expect.assertEqual(finished(tasks.double_in_both_ways.enqueue()).return_value, [2, 4])
 
+    def check_that_shedding_costs_no_attempt(self):
+        result = finished(tasks.write_while_shed.enqueue())
+        expect.assertEqual((result.attempts, result.errors), (1, []))
+
     def check_that_a_task_can_fork(self):
         expect.assertEqual(finished(tasks.read_cache_in_a_fork.enqueue()).return_value, ["red"] * 2)
 
