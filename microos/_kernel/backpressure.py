@@ -8,10 +8,22 @@ keeps its slot meanwhile, which stops its worker from taking more.
                     ▲          │ shed
                     └─ pause ◀─┘
 
-If each one simply slept and retried, a backlog would flood the callee with retries, and most would
+If each one simply slept and retried, a backlog would flood the callee with retries, and some would
 starve: room appears when a call ends, and the next task in that slot would take it first. So a
 node's background operations on one target share a *line*, which lets a *window* of them run at a
-time. The window has no limit until one is shed, and the line is forgotten once it is empty.
+time. The window has no limit until one is shed, and loses it again when the line is empty.
+
+Simpler rules do as well at ten calls a second and more, but not with a slow service. We simulated
+1,500 tasks on two workers, and a service that completes two calls a second:
+
+| Rule | Share of the capacity | Calls that time out | Tasks that starve |
+|---|---|---|---|
+| Sleep and retry | 0.98 | 232 | 2 |
+| A window that grows until it is shed | 0.87 | 466 | 0 |
+| A window that a delay stops too (ours) | 0.99 | 121 | 0 |
+
+A call that times out is uncertain, and costs an attempt. With any rule, most of a backlog's first
+calls do, because they leave before the callee sheds.
 
 Source: Jacobson, "Congestion Avoidance and Control" (1988), for starting one operation when another
 ends; Brakmo and Peterson, "TCP Vegas" (1995), for letting the delay stop the window's growth.

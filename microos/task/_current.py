@@ -7,12 +7,11 @@ from contextvars import ContextVar
 from numbers import Real
 from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
-from microos._kernel.execution.handle import HandlerDeadline
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.telemetry.log_record import safe_str
 from microos._base.values.times import Duration, to_seconds
-from microos._kernel.execution.handle import Handle, any_thread
+from microos._kernel.execution.handle import Handle, HandlerDeadline, any_thread
 from microos.task._progress import encode_progress
 
 P = ParamSpec("P")

@@ -366,16 +366,16 @@ def test_the_wait_ends_with_the_attempt(cause: str, shedding: Shedding, seed: in
         handle = await nodes[0].tasks.enqueue(invoice)
         await nodes.wait_until(lambda: shedding.counts[RENDER] > 5, within=10)
         worker = [node.name for node in nodes.nodes].index(workers[0])
-        others = [each for each in range(3) if each != worker]
-        for other in others:  # A call into the partition would end the wait too.
-            nodes[other].discovery.withdraw("printer")
-        await asyncio.sleep(3)
 
         if cause == "cancellation":
             await handle.cancel()
         elif cause == "shutdown":
             await nodes.stop(worker)
         else:
+            others = [each for each in range(3) if each != worker]
+            for other in others:  # A call into the partition would end the wait too.
+                nodes[other].discovery.withdraw("printer")
+            await asyncio.sleep(3)
             nodes.partition([worker], others)
 
         await nodes.wait_until(lambda: bool(ends), within=60)
