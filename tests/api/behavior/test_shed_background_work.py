@@ -103,12 +103,12 @@ async def test_a_thread_stops_waiting_when_its_task_is_cancelled(
 
 async def test_middleware_can_shed_by_its_own_rule(app: App) -> None:
     billing, render = billing_service()
-    refusals = [OverloadedError("the printer is busy") for _ in range(2)]
+    rejections = [OverloadedError("the printer is busy") for _ in range(2)]
 
     @microos.middleware("handler")
     async def refuse(call: Any, proceed: Any) -> Any:
-        if call.endpoint == RENDER and refusals:
-            raise refusals.pop()
+        if call.endpoint == RENDER and rejections:
+            raise rejections.pop()
         return await proceed(call)
 
     @billing.task(attempts=1)

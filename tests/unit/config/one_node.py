@@ -17,7 +17,7 @@ from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
-from microos._kernel.write_shedding import WriteShedder
+from microos._kernel.large_writes import LargeWriteQueue
 from microos.config._config import Config
 from microos.config._edits import ConfigEdits
 from microos.config._resolver import ConfigResolver
@@ -40,12 +40,15 @@ class OneNode:
     def __init__(self, nursery: trio.Nursery) -> None:
         # Not shared by tests: a `SystemClock` is bound to the first event loop that reads it.
         self.runtime = SimpleNamespace(clock=SystemClock(), random=Random, entropy=urandom)
-        self.shedder = WriteShedder(self.runtime.clock.now)
         self.recorder = new_recorder()
         self.access = Authorizer("", lambda denial: None)
         self.spawn = nursery.start_soon
         self.scheduler = TrioScheduler(self.runtime.clock)
         self.scheduler.nursery = nursery
+        unused: Any = None  # No write has to wait, because each one completes immediately.
+        self.large_writes = LargeWriteQueue(
+            "log.large_writes", self.scheduler, unused, unused, unused, window_max=1
+        )
         self._index = 0
         # This object stands in for every part of the kernel.
         self.members = self.calls = self.telemetry = self.tasks = self

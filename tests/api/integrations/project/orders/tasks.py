@@ -173,8 +173,8 @@ def double_in_both_ways():
 @task
 def write_while_shed():
     def shed_twice():
-        refusals = [microos.OverloadedError("full", reason="shed") for _ in range(2)]
-        return patch.object(WriteShedder, "admit", side_effect=[*refusals, nullcontext()])
+        rejections = [microos.OverloadedError("full", reason="shed") for _ in range(2)]
+        return patch.object(WriteShedder, "admit", side_effect=[*rejections, nullcontext()])
 
     async def in_loop():
         await microos.current_node().config.set("shed", 2)
