@@ -10,7 +10,7 @@ keeps its slot meanwhile, which stops its worker from taking more.
 
 If each one simply slept and retried, a backlog would flood the callee with retries, and some would
 starve: room appears when a call ends, and the next task in that slot would take it first. So a
-node's background operations on one target share a *line*, which lets a *window* of them run at a
+node's background operations on one target share a line, which lets a window of them run at a
 time. The window has no limit until one is shed, and loses it again when the line is empty.
 
 Simpler rules do as well at ten calls a second and more, but not with a slow service. We simulated

@@ -85,7 +85,7 @@ async def test_a_thread_stops_waiting_when_its_task_is_cancelled(
 
     @billing.task
     def invoice() -> None:
-        step = microos.current_task().step
+        step: Any = microos.current_task().step
         try:
             with ThreadPoolExecutor() as pool:
                 pool.submit(step, "render", render).result() if in_pool else step("render", render)
