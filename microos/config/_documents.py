@@ -129,7 +129,7 @@ class ClusterDocuments:
         path: str,
         data: bytes | None,
         namespace: str,
-        timeout: float,
+        timeout: float | None,
         *,
         if_version: int | None = None,
         reason: str = "",
@@ -144,19 +144,23 @@ class ClusterDocuments:
         path: str,
         data: bytes | None,
         namespace: str,
-        timeout: float,
+        timeout: float | None,
         if_version: int | None,
         reason: str = "",
         secret: bool = False,
     ) -> int:
         """Like `write`, for a change that has already been authorized."""
-        require_seconds("timeout", timeout)
+        if timeout is not None:
+            require_seconds("timeout", timeout)
         command = self.build_command(path, data, namespace, if_version, reason, secret)
-        with (
-            self._kernel.log.shedder.admit("config changes", timeout),
-            self._kernel.telemetry.recorder.span("config", f"change {command.name}"),
-        ):
-            written = await self._kernel.log.execute(ConfigStateMachine, command, timeout=timeout)
+        log = self._kernel.log
+        with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
+            written = await log.large_writes.run_small(
+                "config changes",
+                lambda time_left: log.execute(ConfigStateMachine, command, timeout=time_left),
+                timeout,
+                TIMEOUT,
+            )
         return written.version
 
     def build_command(

@@ -11,7 +11,7 @@ from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
 from microos._base.telemetry.log_record import safe_str
 from microos._base.values.times import Duration, to_seconds
-from microos._kernel.execution.handle import Handle, any_thread
+from microos._kernel.execution.handle import Handle, HandlerDeadline, any_thread
 from microos.task._progress import encode_progress
 
 P = ParamSpec("P")
@@ -79,6 +79,8 @@ class RunningAttempt(Protocol):
     was_declined: bool
     has_ended: bool
     """Whether the function has exited or been told to stop, so that no step may start."""
+    step_deadline: HandlerDeadline
+    """Lets a step wait for what is shed, even in a thread that lacks the task's context."""
 
     @property
     def task(self) -> CurrentTask: ...
