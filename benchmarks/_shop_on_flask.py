@@ -24,7 +24,7 @@ def take(order: Order) -> int:
 
 
 @stock.task(attempts=5)
-async def ship(order: Order) -> None:
+def ship(order: Order) -> None:
     os.write(shipments, b".")
 
 
