@@ -45,7 +45,8 @@ def test_no_setting_disables_tls_verification() -> None:
     source = (ROOT / "_kernel/net/tls.py").read_text(encoding="utf-8")
 
     suspicious = [name for name in _FIELD_TYPES if any(word in name for word in words)]
-    assert suspicious == ["http.trusted_proxies"]  # This one only affects forwarding headers.
+    # These only affect the headers that proxies add.
+    assert suspicious == ["http.trusted_proxies", "http.trust_request_start"]
     assert "settings" not in source
     assert source.count("verify_mode") == source.count("verify_mode = ssl.CERT_REQUIRED") == 1
 

@@ -212,6 +212,11 @@ async def reward(order: Order) -> None:
         await accounts.update(order.customer, fenced, initial=Points())
 
 
+@orders.task
+async def reprice(item: str) -> None:
+    await microos.current_node().call(quote, item)
+
+
 @orders.cron("*/10 * * * * *")
 async def take_stock(tick: datetime) -> None:
     await microos.current_node().events.topic("stock.taken", str).publish(tick.isoformat())

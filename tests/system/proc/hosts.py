@@ -58,6 +58,19 @@ HANDLER = "from django.core.{0} import get_{0}_application\napplication = get_{0
 
 GUNICORN = "gunicorn shop.wsgi --bind 127.0.0.1:$PORT --timeout 300 --graceful-timeout 300"
 
+NGINX = """
+daemon off;
+master_process off;
+pid nginx.pid;
+events {{}}
+http {{
+    access_log off;
+    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .;
+    uwsgi_temp_path .; scgi_temp_path .;
+    server {{ listen 127.0.0.1:{port}; {location} }}
+}}
+"""
+
 UVICORN_WORKER = "uvicorn.workers.UvicornWorker"
 
 HOSTS = {

@@ -18,8 +18,8 @@ import pytest
 import microos
 from tests.support.processes import TIMEOUT, eventually
 from tests.support.servers.programs import program, uwsgi
+from tests.system.proc.hosts import NGINX
 from tests.system.proc.machines import Machine
-from tests.system.proc.test_peering_proxies import NGINX
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.linux("TCP_INFO")]
 

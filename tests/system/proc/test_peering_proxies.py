@@ -22,6 +22,7 @@ from microos.testing._daemons import FAST_BOOTSTRAP
 from tests.support.environments import ROOT
 from tests.support.processes import TIMEOUT, eventually, free_port
 from tests.support.servers.programs import program
+from tests.system.proc.hosts import NGINX
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -58,19 +59,6 @@ listen peering
     bind 127.0.0.1:{port} ssl crt server.pem
     {rule}
     server node 127.0.0.1:{backend}
-"""
-
-NGINX = """
-daemon off;
-master_process off;
-pid nginx.pid;
-events {{}}
-http {{
-    access_log off;
-    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .;
-    uwsgi_temp_path .; scgi_temp_path .;
-    server {{ listen 127.0.0.1:{port}; {location} }}
-}}
 """
 
 echo = microos.remote("rate.echo", returns=str)
