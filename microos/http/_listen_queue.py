@@ -35,6 +35,9 @@ HANGUP_SHARE = 0.1
 PATIENCE_SHARE = 0.25
 """The share of the visitors' patience that a request may wait. The rest is for serving it."""
 
+PATIENCE_MIN = 2.0
+"""Shorter patience counts as this many seconds, so that hasty hangups can't set a tiny limit."""
+
 
 class Wait(NamedTuple):
     """What happened to a request before the application saw it. All times are in seconds."""
@@ -108,11 +111,11 @@ class ListenQueue:
             return
 
         # A browser that leaves a page does drop several connections at once. So one address only
-        # gets itself refused, which is everyone if it belongs to a proxy that we don't know.
+        # gets itself refused, which is everyone behind a proxy that doesn't name its clients.
         visitors: set[str | None] = {each.visitor for each in hangups}
         if now < self._refuses_until:
             visitors.add(self._only_visitor)
         self._only_visitor = hangup.visitor if len(visitors) == 1 else None
-        patience = min(budget, median(each.left_at - each.arrived_at for each in hangups))
-        self._wait_max = PATIENCE_SHARE * patience
+        patience = median(each.left_at - each.arrived_at for each in hangups)
+        self._wait_max = PATIENCE_SHARE * min(budget, max(patience, PATIENCE_MIN))
         self._refuses_until = now + budget

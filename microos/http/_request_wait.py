@@ -27,8 +27,9 @@ _EFFECT = "requests that have waited in the listen queue aren't shed"
 def socket_of(request: MutableMapping[str, Any]) -> Any:
     """Return the socket of the request that we are serving, or None if the server hides it."""
     if "wsgi.version" not in request:
-        if "uvicorn" in sys.modules and _SOCKET_KEY not in request:
-            request[_SOCKET_KEY] = _uvicorn_socket(request)  # Another task may ask again.
+        is_known_server = "uvicorn" in sys.modules or "gunicorn" in sys.modules
+        if is_known_server and _SOCKET_KEY not in request:
+            request[_SOCKET_KEY] = _asgi_socket(request)  # Another task may ask again.
         return request.get(_SOCKET_KEY)
     if "uwsgi.version" in request:
         return _BorrowedSocket(fileno=sys.modules["uwsgi"].connection_fd())
@@ -45,7 +46,9 @@ def wait_in_kernel(connection: socket.socket) -> Wait | None:
     waited, closed_for = tcp_silence(connection)
     if waited >= HARMLESS_WAIT:
         return Wait(waited) if closed_for is None else Wait(waited, waited - closed_for, True)
-    # uvicorn closes the socket as soon as it notices a hangup, and the times are lost with it.
+    # An ASGI server closes the socket once it notices a hangup, and the times are lost with it. We
+    # then can't tell a visitor who gave up from one who only sent a beacon. So this is no evidence,
+    # and the request is served unless we are refusing others.
     return Wait(inf) if connection.fileno() < 0 else None
 
 
@@ -53,20 +56,23 @@ def has_hung_up(connection: socket.socket) -> bool:
     return connection.fileno() < 0 or tcp_silence(connection)[1] is not None
 
 
-def _uvicorn_socket(scope: WebRequest) -> Any:
-    # uvicorn runs each request in a task, as a method of an object that has the transport. So is
-    # `receive`, but middleware around the application, such as Sentry's, replaces that.
+def _asgi_socket(scope: WebRequest) -> Any:
+    # These servers run each request in a task, as a method of an object that has the transport. We
+    # can't get there through `receive`, because middleware such as Sentry's replaces that.
     try:
         frame = asyncio.current_task().get_coro().cr_frame  # type: ignore[union-attr]
     except (RuntimeError, AttributeError):  # This isn't asyncio, or not a native coroutine.
         return None
-    if not frame.f_globals.get("__name__", "").startswith("uvicorn.protocols"):
+    module = frame.f_globals.get("__name__", "")
+    if not module.startswith(("uvicorn.protocols.http", "gunicorn.asgi.protocol")):
         return None
-    cycle = frame.f_locals.get("self")
-    served = read_internal(cycle, "scope", None, project="uvicorn", effect=_EFFECT)
-    if served is None or served.get("server") is not scope.get("server"):
+
+    server, variables = module.partition(".")[0], frame.f_locals
+    owner = variables.get("self")
+    served = variables.get("scope") or getattr(owner, "scope", scope)
+    if served.get("server") is not scope.get("server"):
         return None  # A handler is calling an application in its own process, which had no wait.
-    transport = read_internal(cycle, "transport", None, project="uvicorn", effect=_EFFECT)
+    transport = read_internal(owner, "transport", None, project=server, effect=_EFFECT)
     return None if transport is None else transport.get_extra_info("socket")
 
 

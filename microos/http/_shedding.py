@@ -16,6 +16,7 @@ It counts both for its route and for the queue that routes may share (`_shared_q
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -25,6 +26,7 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
+from microos._base.networks import client_of
 from microos._base.security.web_request import RequestSender
 from microos._base.shedding import RETRY_AFTER, Admission, LoadShedder
 from microos._base.telemetry.durations import SERVER_ERROR
@@ -58,6 +60,7 @@ HUNG_LOG_INTERVAL = 20.0
 """The seconds between two warnings about one route."""
 
 _HANGUP_CHECK_KEY = "microos.check_for_hangup"
+_OVERDUE_KEY = "microos.overdue"
 
 REJECTION = error_response(
     OverloadedError("the server is overloaded; retry later", reason="shed", retry_after=RETRY_AFTER)
@@ -65,14 +68,14 @@ REJECTION = error_response(
 
 
 def shedding_exempt(view: _View) -> _View:
-    """Mark a web route whose requests are never shed, and return it.
+    """Exempt a web route from load shedding, and return it.
 
     Use this for a route that must be served however late, such as a payment provider's webhook, or
     for one that visitors can make slow, since they could get it shed for everyone. Its calls and
-    writes can still be shed.
+    writes can still be shed, as can a `def` route that finds 4,096 requests waiting for threads.
 
     Args:
-        view: A view function or class of FastAPI, Starlette, Django or Flask.
+        view: A view function, class or method of FastAPI, Starlette, Django or Flask.
 
     Example:
         >>> from fastapi import FastAPI
@@ -85,11 +88,14 @@ def shedding_exempt(view: _View) -> _View:
     return view
 
 
-def is_exempt(view: object) -> bool:
-    """Return whether a view, or the class that `as_view` has made it from, is exempt."""
-    # Django and Flask keep the class in `view_class`, and Django REST framework in `cls`.
-    owners = (view, getattr(view, "view_class", None), getattr(view, "cls", None))
-    return any(hasattr(each, "microos_shedding_exempt") for each in owners)
+def is_exempt(view: object, method: str) -> bool:
+    """Return whether a view is exempt, or else its class, or that class's handler for a method."""
+    # `as_view` keeps the class in `view_class`. Django REST framework's view sets use `cls`, and
+    # map each method to one of their actions.
+    owner = getattr(view, "view_class", None) or getattr(view, "cls", view)
+    actions = getattr(view, "actions", None) or {}
+    handler = getattr(owner, actions.get(method.lower(), method.lower()), None)
+    return any(hasattr(each, "microos_shedding_exempt") for each in (view, owner, handler))
 
 
 def report_hangup(request: Message) -> None:
@@ -101,7 +107,7 @@ def report_hangup(request: Message) -> None:
 class _RouteLoad(msgspec.Struct):
     shedder: LoadShedder
     shared_queue: SharedQueue
-    is_late: Callable[[Message], bool]
+    shed_if_late: Callable[[Message], bool]
     latency: RouteLatency = msgspec.field(default_factory=RouteLatency)
     is_trivial: bool = False
     """Whether the last request took less than `TRIVIAL_LATENCY`."""
@@ -140,7 +146,7 @@ class AdmittedRequest(msgspec.Struct):
         # asyncio accepts the whole listen queue at once. If a route blocks the event loop, its
         # requests then do their waiting here, so look again.
         has_waited = self._now() - self._admission.arrival >= HARMLESS_WAIT
-        if has_waited and self.route.is_late(self._scope):
+        if has_waited and self.route.shed_if_late(self._scope):
             self._has_ended = True
             self._admission.discard()
             self._shared_admission.discard()
@@ -215,6 +221,7 @@ class RouteShedders:
     def __init__(self) -> None:
         self._node: Any = None
         self._is_enabled = False
+        self._has_seen_socket = False
         self._lock = threading.Lock()
         """A WSGI server's threads share the listen queue."""
         self._forget_measurements()
@@ -237,7 +244,7 @@ class RouteShedders:
                 self._is_enabled = self._settings.shed_load
         return self._is_enabled
 
-    def is_late(self, template: str, scope: Message) -> bool:
+    def shed_if_late(self, template: str, scope: Message) -> bool:
         """Return whether an ASGI request has waited for too long, and count it as shed if so."""
         is_late = self.has_waited_too_long(scope)
         if is_late:
@@ -247,25 +254,35 @@ class RouteShedders:
     def has_waited_too_long(self, request: Message) -> bool:
         """Return whether to shed a request, given its ASGI scope or its WSGI environment.
 
-        If it is served, call `report_hangup` before it gets its response.
+        This also collects the evidence for the next requests. If the request is served, call
+        `report_hangup` before it gets its response.
         """
         connection = socket_of(request)
         wait = None if connection is None else wait_in_kernel(connection)
         if not self._settings.trust_request_start:
+            if connection is not None and not self._has_seen_socket:
+                self._warn_if_hidden(connection)
             return wait is not None and not self._admit_queued(request, connection, wait)
 
         # A proxy may not pass on that its visitor has hung up, so the budget has to stand in.
         clock, budget = self._kernel.runtime.clock, self._settings.latency_budget
         waited = self._proxy_clock.waited(request, clock.wall())
         if waited >= HARMLESS_WAIT and not (wait and wait.has_hung_up):
-            wait = Wait(waited, patience=budget if waited > budget else inf)
+            # Under ASGI we may look at one request three times, but it is only one visitor.
+            gives_up = waited > budget and _OVERDUE_KEY not in request
+            if gives_up:
+                request[_OVERDUE_KEY] = True
+            wait = Wait(waited, patience=budget if gives_up else inf)
         is_served = wait is None or self._admit_queued(request, connection, wait)
         with self._lock:
             self._proxy_clock.record(waited, is_served, clock.timer(), budget)
         return not is_served
 
     def _admit_queued(self, request: Message, connection: Any, wait: Wait) -> bool:
-        visitor = RequestSender.of(request).client(self._settings.trusted_proxies)
+        # A load balancer that isn't listed would make one visitor's hangups everybody's.
+        sender, proxies = RequestSender.of(request), self._settings.trusted_proxies
+        is_forwarded = bool(sender.hops) and sender.hides_client(proxies)
+        visitor = client_of(sender.hops[-1] if is_forwarded else sender.client(proxies))
         queue, timer = self._listen_queue, self._kernel.runtime.clock.timer
         budget, admitted_at = self._settings.latency_budget, timer()
 
@@ -278,6 +295,12 @@ class RouteShedders:
             request[_HANGUP_CHECK_KEY] = check_for_hangup
         with self._lock:
             return queue.admits(wait, visitor, admitted_at, budget)
+
+    def _warn_if_hidden(self, connection: socket.socket) -> None:
+        self._has_seen_socket = True
+        if connection.family == socket.AF_UNIX:
+            fix = "let the proxy send X-Request-Start, and set http.trust_request_start"
+            log_event(self._kernel.runtime.observe, "warning", "http.listen_queue_hidden", fix=fix)
 
     def _warn_of_skew(self, seconds: float) -> None:
         observe = self._kernel.runtime.observe
@@ -304,8 +327,8 @@ class RouteShedders:
                 del self._routes[next(iter(self._routes))]
             name = f"{scope['method']} {template}"
             shedder = LoadShedder(name, may_share_queue=self._shared_queue.are_many_delayed)
-            is_late = partial(self.is_late, template)
-            route = self._routes[key] = _RouteLoad(shedder, self._shared_queue, is_late)
+            route = _RouteLoad(shedder, self._shared_queue, partial(self.shed_if_late, template))
+            self._routes[key] = route
 
         recorder = self._kernel.telemetry.recorder
         now = recorder.now()

@@ -35,7 +35,7 @@ class _RoutePattern(NamedTuple):
     reject: ASGIApp
     serve: ASGIApp
     """The application, behind the limit of `_thread_limit.py` if the route needs threads."""
-    is_shed: bool = True
+    may_shed: bool = True
     children: list[_RoutePattern] | None = None
     is_host: bool = False
 
@@ -83,13 +83,13 @@ class SheddingMiddleware:
         if found is None:
             # Middleware may yet rewrite the path. We have no route's latency to go by, but the
             # listen queue is the same for all.
-            is_late = self._has_all_routes and self._shedders.is_late("*", scope)
+            is_late = self._has_all_routes and self._shedders.shed_if_late("*", scope)
             return await (_reject if is_late else self._app)(scope, receive, send)
 
         pattern, match = found
-        if not pattern.is_shed:
+        if not pattern.may_shed:
             return await pattern.serve(scope, receive, send)
-        if self._shedders.is_late(pattern.template, scope):
+        if self._shedders.shed_if_late(pattern.template, scope):
             return await pattern.reject(scope, receive, send)
 
         target = (
@@ -131,17 +131,7 @@ class SheddingMiddleware:
         for route in flatten(app.routes if isinstance(app.routes, list) else ()):
             original = getattr(route, "original_route", route)
             if isinstance(original, Route):
-                is_shed = not is_exempt(route.endpoint)
-                is_late = partial(self._shedders.is_late, original.path) if is_shed else None
-                yield _RoutePattern(
-                    route.path_regex,
-                    route.methods or METHODS,
-                    original.path,
-                    prefix + route.path,
-                    reject,
-                    limit_threads(route, self._app, reject, is_late),
-                    is_shed,
-                )
+                yield from self._patterns_of_route(route, original.path, prefix, reject)
             elif isinstance(original, Mount | Host):
                 is_host = isinstance(original, Host)
                 self._depends_on_host |= is_host
@@ -151,6 +141,26 @@ class SheddingMiddleware:
                 children = list(self._patterns_of(route.app, prefix + name, reject))
                 yield _RoutePattern(
                     regex, METHODS, "", "", reject, self._app, False, children, is_host
+                )
+
+    def _patterns_of_route(
+        self, route: Any, template: str, prefix: str, reject: ASGIApp
+    ) -> Iterator[_RoutePattern]:
+        """Yield one pattern for a route's methods that may be shed, and one for the exempt ones."""
+
+        async def count_and_reject(scope: Scope, receive: Receive, send: Send) -> None:
+            self._shedders.count_shed(scope, scope["method"], template)
+            await reject(scope, receive, send)
+
+        methods = set(route.methods or METHODS)
+        exempt = set(filter(partial(is_exempt, route.endpoint), methods))
+        for group, may_shed in ((methods - exempt, True), (exempt, False)):
+            if group:
+                is_late = self._shedders.has_waited_too_long if may_shed else lambda scope: False
+                serve = limit_threads(route, self._app, count_and_reject, is_late)
+                target = prefix + route.path
+                yield _RoutePattern(
+                    route.path_regex, group, template, target, reject, serve, may_shed
                 )
 
 

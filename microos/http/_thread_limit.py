@@ -11,8 +11,11 @@ slow visitors or long polls would block everyone else:
     in line ──── waits for its body ──── `async def` handler or response starts ──── ends
            holds     holds none     holds                  holds none
 
-The exit code of a generator dependency needs no place, because FastAPI gives it its own thread. The
-line is behind the shedder, which counts the wait as latency and so keeps the line short.
+A request without a place may still hold its connection and need a thread, to read a file or to run
+a background task. So while all places are taken, the pool gets a few spare threads. The exit code
+of a generator dependency needs none, because FastAPI gives it its own.
+
+The line is behind the shedder, which counts the wait as latency and so keeps the line short.
 
 Source: https://github.com/fastapi/fastapi/issues/3205 and /pull/12066, for the deadlock.
 """
@@ -29,28 +32,45 @@ from typing import Any
 
 import anyio
 from anyio.lowlevel import RunVar
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from microos._kernel.execution.portal.anyio_threads import resize_listeners
-from microos.trace._web import SHED_SCOPE_KEY, Message
+from microos.trace._web import Message
+
+IsLate = Callable[[Scope], bool]
 
 WAITING_MAX = 4096
 """Beyond this many waiting requests, more are refused, since a route that hangs isn't shed."""
+
+SPARE_THREADS = 4
+"""One would prevent the deadlock, but then a single slow job could hold up all the others."""
 
 
 class _Line:
     """The places of one event loop, which has one pool of threads for all of its applications."""
 
     def __init__(self) -> None:
-        self.threads = anyio.to_thread.current_default_thread_limiter()
+        self._threads = anyio.to_thread.current_default_thread_limiter()
+        self._spare_threads = 0
         self.taken = 0
         self.waiting: OrderedDict[_Place, anyio.Event] = OrderedDict()
 
-    def advance(self) -> None:
+    @property
+    def is_full(self) -> bool:
         # Read the size each time: the application may change it, and so does waiting for a lock.
-        while self.waiting and self.taken < self.threads.total_tokens:
+        return self.taken >= self._threads.total_tokens - self._spare_threads
+
+    def advance(self) -> None:
+        while self.waiting and not self.is_full:
             place, turn = self.waiting.popitem(last=False)
             place.take()
             turn.set()
+        spare = SPARE_THREADS if self.is_full else 0
+        if spare != self._spare_threads:
+            self._threads.total_tokens = max(
+                1, self._threads.total_tokens + spare - self._spare_threads
+            )
+            self._spare_threads = spare
 
 
 class _Place:
@@ -106,6 +126,7 @@ class _Place:
             # A dependency is reading the body, and an earlier one may have taken a connection. If
             # we waited, it could be for requests that are waiting for that connection.
             self.take()
+            self._line.advance()
         return message
 
     def send(self, message: Message) -> Any:
@@ -127,15 +148,12 @@ def _use_new_threads() -> None:
 resize_listeners.append(_use_new_threads)
 
 
-def limit_threads(
-    route: Any, app: Any, reject: Any, is_late: Callable[[Message], bool] | None
-) -> Any:
+def limit_threads(route: Any, app: ASGIApp, reject: ASGIApp, is_late: IsLate) -> ASGIApp:
     """Return the ASGI application for a route's requests: `app`, behind the line if need be.
 
     Args:
         reject: The ASGI application that responds if the line is full, or the request is late.
         is_late: Returns whether to shed a request that has waited in line, given its scope.
-            It is None if the route is exempt.
     """
     dependant = getattr(route, "dependant", None)  # Only FastAPI's routes have one.
     if dependant is None:
@@ -155,14 +173,19 @@ def limit_threads(
 
 
 async def _serve(
-    app: Any, reject: Any, is_late: Any, reads_body_first: bool, scope: Any, receive: Any, send: Any
+    app: ASGIApp,
+    reject: ASGIApp,
+    is_late: IsLate,
+    reads_body_first: bool,
+    scope: Scope,
+    receive: Receive,
+    send: Send,
 ) -> None:
     line = _line.get(None)
     if line is None:
         line = _Line()
         _line.set(line)
     if len(line.waiting) >= WAITING_MAX:
-        scope[SHED_SCOPE_KEY] = True
         await reject(scope, receive, send)
         return
 
@@ -175,9 +198,9 @@ async def _serve(
             # waited, none would ever end.
             place.leave()
         else:
-            has_to_wait = line.taken >= line.threads.total_tokens
+            has_to_wait = line.is_full
             await place.wait()
-            if has_to_wait and is_late is not None and is_late(scope):
+            if has_to_wait and is_late(scope):
                 await reject(scope, receive, place.send)
                 return
         await app(scope, place.receive, place.send)

@@ -151,8 +151,9 @@ class Microos:
             is_enabled = shedders.is_enabled_for(self._running_node())
             if is_enabled and shedders.has_waited_too_long(environment):
                 template, view = _route_of(app, environment)
-                if not is_exempt(view):
-                    shedders.count_shed(environment, environment["REQUEST_METHOD"], template)
+                method = environment["REQUEST_METHOD"]
+                if not is_exempt(view, method):
+                    shedders.count_shed(environment, method, template)
                     return rejection(environment, start_response)
             body = inner(environment, start_response)
             report_hangup(environment)

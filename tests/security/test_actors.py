@@ -129,7 +129,7 @@ def test_a_command_does_not_inherit_the_permissions_of_the_service_that_runs_it(
     run_cluster(scenario, 2, settings=SETTINGS, services=services)
 
 
-def test_retention_cannot_delete_the_events_of_a_denied_topic() -> None:
+def test_a_publisher_cannot_change_any_quota_or_the_retention() -> None:
     async def scenario(orders: Node, billing: Node, cluster: Cluster) -> None:
         secret = await orders.auth.accounts.create("ann", scopes=["microos:event:write"])
         ann = await orders.auth.verify((await orders.auth.issue("ann", secret)).access_token)

@@ -99,7 +99,7 @@ class AsgiSheddingMiddleware:
         if not (is_judged and self._shedders.is_enabled_for(node_if_open())):
             return await self._get_response(request)
         template, view = _resolve(request.path_info)
-        if template is None or is_exempt(view):
+        if template is None or is_exempt(view, request.method):
             return await self._get_response(request)
 
         admitted = self._shedders.admit(request.scope, template)
@@ -122,7 +122,7 @@ def _sheds_for_waiting(shedders: RouteShedders, request: Message, method: str, p
     if not shedders.has_waited_too_long(request):
         return False
     template, view = _resolve(path)
-    if is_exempt(view):
+    if is_exempt(view, method):
         return False
     shedders.count_shed(request, method, template)
     return True

@@ -360,20 +360,22 @@ async def spike(world: World) -> None:
 
 @event
 async def backlog(world: World) -> None:
-    """A script enqueues at once what takes the card provider 40 seconds."""
+    """The shop enqueues at once what takes the card provider 40 seconds."""
     eu = world.eu
     reprice = microos.remote("orders.reprice", returns=None)
     items = [f"item-{number}" for number in range(400)]
 
-    async def check_drained(node: microos.Node) -> None:
-        statuses = await node.tasks.search(reprice, limit=len(items))
+    async def enqueue() -> None:
+        await eu.any_shop().tasks.enqueue_many(reprice, [(each,) for each in items], ids=items)
+
+    async def check_drained() -> None:
+        statuses = await eu.any_shop().tasks.search(reprice, limit=len(items))
         if any(each.state not in ("succeeded", "failed") for each in statuses):
             raise microos.UnavailableError("the backlog hasn't drained")
 
     with eu.outage():  # There are no priorities, so visitors may be shed meanwhile.
-        arguments = [(each,) for each in items]
-        await eu.operate(lambda node: node.tasks.enqueue_many(reprice, arguments, ids=items))
-        await eu.operate(check_drained)
+        await eu.retry(enqueue)
+        await eu.retry(check_drained)
 
 
 @event

@@ -76,8 +76,8 @@ settings.configure(
     INSTALLED_APPS=["microos.integrations.django"],
 )
 
-@shedding_exempt
 class Webhook(View):
+    @shedding_exempt
     def get(self, request): return HttpResponse(work("webhook"))
 
 async def page(request, name): return HttpResponse(work(name))
@@ -99,6 +99,7 @@ SITES = {
     "Django under gunicorn": (DJANGO.replace("KIND", "wsgi"), GUNICORN),
     "Django under uWSGI": (DJANGO.replace("KIND", "wsgi"), UWSGI),
     "Django under uvicorn": (DJANGO.replace("KIND", "asgi"), UVICORN),
+    "FastAPI under gunicorn": (FASTAPI, f"{GUNICORN} --worker-class asgi"),
     "FastAPI under uvicorn": (FASTAPI, UVICORN),
     "FastAPI under uvicorn without uvloop": (FASTAPI, f"{UVICORN} --loop asyncio"),
 }
@@ -159,9 +160,9 @@ def test_requests_that_have_queued_are_refused_once_several_visitors_give_up(
     )
     forged = f"X-Request-Start: t={time.time() - 3600:.3f}\r\n"
 
-    def queue(impatient: int, *paths: str) -> list[int]:
+    def queue(impatient: int, *paths: str, header: str = "") -> list[int]:
         with site.blocked():
-            leaving = [site.send("abandoned") for _ in range(impatient)]
+            leaving = [site.send("abandoned", header) for _ in range(impatient)]
             staying = [site.send(path, forged) for path in paths]
             time.sleep(1.0)
             for each in leaving:
@@ -169,6 +170,7 @@ def test_requests_that_have_queued_are_refused_once_several_visitors_give_up(
         return [status_of(each) for each in staying]
 
     assert queue(1, *["page"] * 5) == [200] * 5
+    assert queue(3, "other", header="X-Forwarded-For: 203.0.113.7\r\n") == [200]  # One browser.
     assert queue(3, "page", "webhook", "microos/health/live", "page") == [503, 200, 200, 503]
     assert queue(3, "no/such/route") == [503]
     assert (site.served("abandoned"), site.served("page")) == (0, 5)
@@ -195,3 +197,17 @@ def test_nginx_reveals_the_queue_of_a_unix_socket_if_we_trust_it(
 
     statuses = sorted(status_of(each) for each in visitors)
     assert statuses == ([200] * 2 + [503] * 4 if is_trusted else [200] * 6)
+    assert ("http.listen_queue_hidden" in site.log) != is_trusted
+
+
+def test_a_visitor_is_one_visitor_behind_any_proxy_and_on_any_of_its_addresses(site: Site) -> None:
+    site.open(FLASK, GUNICORN, http__trusted_proxies="192.0.2.1")
+
+    with site.blocked():
+        leaving = [site.send("page", f"X-Forwarded-For: 2001:db8::{n}\r\n") for n in range(1, 5)]
+        staying = [site.send("page", f"X-Forwarded-For: 2001:db8:{n}::9\r\n") for n in (1, 0)]
+        time.sleep(1.0)
+        for each in leaving:
+            each.close()
+
+    assert [status_of(each) for each in staying] == [200, 503]

@@ -11,6 +11,7 @@ from fastapi import APIRouter, Body, Depends, FastAPI
 from starlette.responses import StreamingResponse
 
 import microos
+from microos.http import _thread_limit
 from microos.integrations.fastapi import install
 from tests.support.processes import TIMEOUT
 
@@ -32,7 +33,9 @@ def run(app: FastAPI, scenario: Any, backend: str) -> None:
 
 
 @pytest.mark.repetitive
-@pytest.mark.parametrize("path", ["/plain", "/body", "/async", "/included/", "/mounted/"])
+@pytest.mark.parametrize(
+    "path", ["/plain", "/body", "/async", "/included/", "/mounted/", "/stream", "/later"]
+)
 def test_routes_on_a_small_pool_do_not_deadlock(backend: str, path: str) -> None:
     app, mounted, router, pool = FastAPI(), FastAPI(), APIRouter(), threading.Semaphore(1)
 
@@ -56,6 +59,16 @@ def test_routes_on_a_small_pool_do_not_deadlock(backend: str, path: str) -> None
     @router.post("/")
     @app.post("/async", dependencies=[Depends(nested)])
     async def asynchronous() -> None: ...
+
+    # These need threads after they have given up their places.
+    @app.post("/stream", dependencies=[Depends(connection)])
+    def stream() -> StreamingResponse:
+        return StreamingResponse(iter([b"1"] * 20))
+
+    @app.post("/later", dependencies=[Depends(connection)])
+    async def later() -> None:
+        for _ in range(20):
+            await anyio.to_thread.run_sync(int)
 
     app.include_router(router, prefix="/included", dependencies=[Depends(user)])
     mounted.include_router(router, dependencies=[Depends(user)])
@@ -140,3 +153,45 @@ def test_requests_start_in_order_and_cancelled_ones_free_their_places(backend: s
             group.cancel_scope.cancel()
 
     run(app, scenario, backend)
+
+
+def test_requests_that_call_their_own_application_do_not_wait_for_each_other(backend: str) -> None:
+    app, clients = FastAPI(), []
+    all_have_places = threading.Barrier(THREADS)
+
+    async def fetch_inner() -> None:
+        assert (await clients[0].get("/inner")).status_code == 200
+
+    def meet() -> None:
+        all_have_places.wait(TIMEOUT)
+
+    app.get("/inner")(lambda: None)
+    app.get("/outer", dependencies=[Depends(meet), Depends(fetch_inner)])(lambda: None)
+
+    async def scenario(client: httpx.AsyncClient) -> None:
+        clients.append(client)
+        async with anyio.create_task_group() as group:
+            for _ in range(THREADS):
+                group.start_soon(client.get, "/outer")
+
+    run(app, scenario, backend)
+
+
+def test_a_full_line_refuses_requests(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_thread_limit, "WAITING_MAX", 2)
+    app, may_end, statuses = FastAPI(), threading.Event(), []
+    app.get("/")(lambda: may_end.wait(TIMEOUT))
+
+    async def scenario(client: httpx.AsyncClient) -> None:
+        async def visit() -> None:
+            statuses.append((await client.get("/")).status_code)
+            may_end.set()
+
+        async with anyio.create_task_group() as group:
+            for _ in range(THREADS + 3):
+                group.start_soon(visit)
+        assert anyio.to_thread.current_default_thread_limiter().total_tokens == THREADS
+
+    run(app, scenario, backend)
+
+    assert statuses == [503] + [200] * (THREADS + 2)
