@@ -73,7 +73,7 @@ RESERVE_SHARE = 0.25
 """The share of its time that an operation keeps for its last try, up to its default timeout."""
 
 CIRCUIT_PATIENCE = 30.0
-"""An open circuit is waited out for this many seconds after calls have begun to time out."""
+"""An open circuit is waited out for this many seconds after it first turns a call away."""
 
 LINES_MAX = 1024
 """The number of targets whose lines are remembered."""
@@ -108,9 +108,8 @@ class _Line:
         self._window = inf
         self._quickest = inf
         """Our best guess at the latency without a queue."""
-        self._answered_at = -inf
-        self._timed_out_at = -inf
-        """When the first operation timed out, among those since the last answer."""
+        self._open_since = self._last_open_at = -inf
+        """When an open circuit began to turn operations away, and when it last did."""
 
     def enter(self, place: _Place) -> None:
         """Queue an operation. One that has had its turn gives that up, but keeps its rank."""
@@ -142,26 +141,30 @@ class _Line:
             if place.is_called is not None:
                 self._wake(place.is_called)
 
+    def record_open_circuit(self, now: float) -> None:
+        # Only calls close a circuit, so one batch can leave it open for the next, hours later.
+        if now > self._last_open_at + CIRCUIT_PATIENCE:
+            self._open_since = now
+        self._last_open_at = now
+
     def lacks_room(self, error: MicroosError, now: float) -> bool:
         """Return whether an operation was turned away, unstarted, because its target is full."""
         if type(error) is CircuitOpenError:
             # A backlog's first calls all leave at once, and can time out before shedding begins.
             # That opens the circuit of a healthy service, and the whole backlog would then fail in
-            # an instant. A service that really hangs never answers, and so is only excused once.
-            return now < self._timed_out_at + CIRCUIT_PATIENCE
+            # an instant. A service that is really down never answers, and so is only excused once.
+            return now < self._open_since + CIRCUIT_PATIENCE
         return is_raised_as(error, OverloadedError) and is_overload(error)
 
     def record_shed(self) -> None:
         self._window = max(1.0, min(self._window, len(self.running)) - 1)
 
-    def record_timeout(self, now: float) -> None:
-        if self._answered_at >= self._timed_out_at:
-            self._timed_out_at = now
+    def record_timeout(self) -> None:
         self._window = max(1.0, self._window - 1)
 
     def record_answer(self, sent_at: float, now: float, timeout: float) -> None:
         latency = now - sent_at
-        self._answered_at = now
+        self._last_open_at = -inf
         # An operation that ran alone met no queue of ours, so the target itself takes that long.
         is_alone = self._window < 1 + GROWTH
         self._quickest = latency if is_alone else min(self._quickest, latency)
@@ -271,10 +274,12 @@ class Backpressure:
             result = await operation(timeout)
         except MicroosError as error:
             with shared_state.lock:
+                if type(error) is CircuitOpenError:
+                    line.record_open_circuit(self._clock.now())
                 if line.lacks_room(error, self._clock.now()):
                     line.record_shed()
                 elif isinstance(error, UncertainError) and error.reason == "deadline":
-                    line.record_timeout(self._clock.now())
+                    line.record_timeout()
                 elif isinstance(error, RejectedError):  # This is an answer like any other.
                     line.record_answer(sent_at, self._clock.now(), default_timeout)
             raise

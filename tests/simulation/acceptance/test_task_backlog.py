@@ -298,6 +298,35 @@ def test_a_service_that_hangs_still_fails(shedding: Shedding, seed: int) -> None
     assert seconds < 90
 
 
+@pytest.mark.parametrize("outage", [10.0, 100.0])
+def test_a_circuit_that_was_left_open_does_not_fail_the_next_batch(
+    outage: float, seed: int
+) -> None:
+    bank, billing = microos.Service("bank"), microos.Service("billing")
+    hangs = [True]
+
+    @bank.rpc
+    async def charge() -> None:
+        await asyncio.sleep(60 if hangs else 0.1)
+
+    @billing.task(attempts=1)
+    async def invoice() -> None:
+        await microos.current_node().call(charge)
+
+    @testing.cluster(1, bank, billing, timeout=1000, seed=seed)
+    async def scenario(nodes: testing.Cluster) -> None:
+        for _ in range(int(outage / 10)):
+            await nodes[0].tasks.enqueue_many(invoice, [()] * 10)
+            await asyncio.sleep(10)
+        await asyncio.sleep(100)
+        hangs.clear()
+
+        for handle in await nodes[0].tasks.enqueue_many(invoice, [()] * 10):
+            await handle.result(timeout=30)
+
+    scenario()
+
+
 def test_other_callers_on_the_same_node_do_not_wait(shedding: Shedding, seed: int) -> None:
     billing = microos.Service("billing")
 
