@@ -236,6 +236,11 @@ class Candidate:
         assert self.suspicions >= 0
 
 
+def owner_of(key: str, candidates: Sequence[Candidate]) -> Candidate:
+    """Return the candidate that a key hashes to, whatever its load."""
+    return max(candidates, key=lambda each: u64(f"{key}{each.node_id}".encode()))
+
+
 class LoadBalancer:
     """Tracks the load on one service's instances and picks among them.
 
@@ -604,7 +609,7 @@ class LoadBalancer:
         )
         # The bound is at least the mean, so this is never empty.
         free = [each for each in among if each.in_flight <= bound]
-        return max(free, key=lambda each: u64(f"{key}{each.node_id}".encode()))
+        return owner_of(key, free)
 
     def _preferred(self, candidates: Sequence[Candidate], now: float) -> Sequence[Candidate]:
         """Return the candidates that aren't suspect.

@@ -30,7 +30,7 @@ from microos.router._endpoint import RoutedEndpoint
 from microos.router._imports import NOT_IMPORTED, ImportRule
 from microos.router._middleware import CallMiddleware, EncodedContract, EndpointContract
 from microos.router._outliers import Ejection
-from microos.router._pick import Candidate
+from microos.router._pick import Candidate, owner_of
 from microos.router._policy import Policy
 from microos.router._reports import FailureReports
 from microos.router._rollback import SplitTallies
@@ -207,10 +207,17 @@ class Routing:
             )
 
         default = self._shared.timeout
+        owner = None
         if (endpoint := self._endpoints.get(contract.name)) is not None:
             default = endpoint.default_timeout(only, default)
+            # One busy key mustn't hold up the calls to idle instances. A line for each key wouldn't
+            # do, because a backlog with many keys would then have no window at all.
+            with shared_state.lock:
+                if key is not None and (candidates := endpoint.selected(only)):
+                    owner = owner_of(key, candidates).node_id
+        target = f"calls to {contract.name}"
         return self._kernel.backpressure.run(
-            f"calls to {contract.name}", try_once, timeout, contract.timeout or default, repr(only)
+            target, try_once, timeout, contract.timeout or default, (repr(only), owner)
         )
 
     def call_on(self, path: DataPath | None, *call: Any) -> Coroutine[Any, Any, Any]:

@@ -1,10 +1,11 @@
 """Tasks and event handlers slow down instead of failing when their calls and writes are shed."""
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random
+from string import ascii_lowercase
 from typing import Any
 
 import pytest
@@ -75,6 +76,43 @@ def test_a_backlog_drains_at_the_capacity_of_the_service(
         # The first calls all leave before anything is shed, so some of them time out.
         assert set(errors) <= {UncertainError}
         assert tasks / (now() - started) >= 0.9 * connections / latency
+
+    scenario()
+
+
+def test_a_backlog_for_one_key_does_not_hold_up_calls_to_other_instances(seed: int) -> None:
+    printer, billing = microos.Service("printer"), microos.Service("billing")
+    pools: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
+
+    @printer.rpc
+    async def render() -> str:
+        name = microos.current_node().name
+        async with pools[name]:
+            await asyncio.sleep(1.0)
+        return name
+
+    async def seconds_to_render(key: str) -> float:
+        started = now()
+        await microos.current_node().with_options(key=key).call(render)
+        return now() - started
+
+    invoice = billing.task(name="invoice")(seconds_to_render)
+    receipt = billing.task(name="receipt")(seconds_to_render)
+
+    @testing.cluster(3, printer, billing, seed=seed)
+    async def scenario(nodes: testing.Cluster) -> None:
+        nodes[0].discovery.withdraw("printer")
+        for node in nodes.nodes[1:]:
+            node.discovery.withdraw("billing")
+        await asyncio.sleep(3)
+        keys = {await nodes[0].with_options(key=key).call(render): key for key in ascii_lowercase}
+        busy, idle = keys.values()
+        await nodes[0].tasks.enqueue_many(invoice, [(busy,)] * 300)
+        await asyncio.sleep(40)
+
+        handle = await nodes[0].tasks.enqueue(receipt, idle)
+
+        assert await handle.result(timeout=200) < 5
 
     scenario()
 
@@ -321,7 +359,7 @@ def test_a_circuit_that_was_left_open_does_not_fail_the_next_batch(
         await asyncio.sleep(100)
         hangs.clear()
 
-        for handle in await nodes[0].tasks.enqueue_many(invoice, [()] * 10):
+        for handle in await asyncio.gather(*[nodes[0].tasks.enqueue(invoice) for _ in range(10)]):
             await handle.result(timeout=30)
 
     scenario()
