@@ -194,6 +194,7 @@ class Backpressure:
         timeout: float | None,
         default_timeout: float,
         variant: Hashable = None,
+        parameter: str = "timeout",
     ) -> R:
         """Return the result of an operation, which background work repeats while it is shed.
 
@@ -203,6 +204,7 @@ class Backpressure:
             timeout: The caller's own timeout in seconds, which covers all tries, or None.
             default_timeout: The seconds that each try gets otherwise.
             variant: Tells apart targets of the same name, one of which may have room.
+            parameter: The name under which the application passed `timeout`.
 
         Raises:
             OverloadedError: If the time ran out. The operation had no effect.
@@ -245,7 +247,7 @@ class Backpressure:
         if not is_background_work():
             limit = "its task or handler has ended"
         elif patience == timeout:
-            limit = "its `timeout` has nearly run out; increase or omit that, or add capacity"
+            limit = f"its `{parameter}` has nearly run out; increase or omit that, or add capacity"
         else:
             limit = (
                 "the timeout of its task or handler has nearly run out; increase that, lower the "

@@ -189,8 +189,9 @@ class LargeWriteQueue:
         write: Callable[[float], Awaitable[R]],
         timeout: float | None,
         default_timeout: float,
+        parameter: str = "timeout",
     ) -> R:
-        """Make a write that needs no turn, unless it is shed. The arguments are as for `run`."""
+        """Make a write that needs no turn, unless it is shed. See `run` and `Backpressure.run`."""
         if kind is None or not is_background_work() or is_never_refused():
             time_left = default_timeout if timeout is None else timeout
             with self.shedder.admit(kind, time_left):
@@ -200,7 +201,9 @@ class LargeWriteQueue:
             with self.shedder.admit(kind, time_left):
                 return await write(time_left)
 
-        return await self._backpressure.run(kind, try_once, timeout, default_timeout, self._name)
+        return await self._backpressure.run(
+            kind, try_once, timeout, default_timeout, self._name, parameter
+        )
 
     def _encode_again(self, encode: Callable[[], E], checksum: int) -> E:
         """Encode a value whose write has waited, and raise if it has changed since the call."""

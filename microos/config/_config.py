@@ -418,7 +418,7 @@ class Config(Handle):
         if_version: int | None = None,
         reason: str = "",
         namespace: str | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float | None = None,
     ) -> int:
         """Restore the value that `path` had in an earlier version, and return the new version.
 
@@ -431,21 +431,23 @@ class Config(Handle):
                 write is unconditional.
             reason: A comment for the history. Defaults to "rollback to version N".
             namespace: The only namespace to use. By default, `config.namespace` applies.
-            timeout: Seconds to wait for the change to be committed. Defaults to 5.
+            timeout: Seconds to wait for the change to be committed. Defaults to 5 for each try.
 
         Raises:
             RejectedError: If `version` is not in the history.
         """
         namespace = self._target(namespace)
         self._cluster.require_write(namespace, parse_path(path)[0])
-        require_seconds("timeout", timeout)
-        deadline = self._clock.now() + timeout
+        if timeout is not None:
+            require_seconds("timeout", timeout)
+        started = self._clock.now()
         # This node may not have applied the requested version yet.
-        await self._kernel.log.barrier(timeout=timeout)
+        await self._kernel.log.barrier(timeout=TIMEOUT if timeout is None else timeout)
         data = self._cluster.earlier_value(path, version, namespace)
         reason = reason or f"rollback to version {version}"
-        remaining = max(0.0, deadline - self._clock.now())
-        return await self._cluster.commit(path, data, namespace, remaining, if_version, reason)
+        if timeout is not None:
+            timeout = max(0.0, started + timeout - self._clock.now())
+        return await self._cluster.commit(path, data, namespace, timeout, if_version, reason)
 
     def audit(
         self,

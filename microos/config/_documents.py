@@ -6,7 +6,7 @@ secrets from being replaced by plaintext. `_state_machine.py` applies the change
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
@@ -26,7 +26,13 @@ from microos.config._access import document_resource, require_write
 from microos.config._layers import (
     merge,
 )
-from microos.config._messages import ConfigCommand, DeleteDocument, PatchDocument, PutDocument
+from microos.config._messages import (
+    ConfigCommand,
+    DeleteDocument,
+    DocumentWritten,
+    PatchDocument,
+    PutDocument,
+)
 from microos.config._paths import (
     BUILT_IN,
     DEFAULT,
@@ -148,19 +154,29 @@ class ClusterDocuments:
         if_version: int | None,
         reason: str = "",
         secret: bool = False,
+        *,
+        may_wait: bool = True,
     ) -> int:
-        """Like `write`, for a change that has already been authorized."""
+        """Like `write`, for a change that has already been authorized.
+
+        Args:
+            may_wait: Whether background work waits here if the change is shed.
+        """
         if timeout is not None:
             require_seconds("timeout", timeout)
         command = self.build_command(path, data, namespace, if_version, reason, secret)
         log = self._kernel.log
+        writes = log.large_writes
+
+        def write(time_left: float) -> Awaitable[DocumentWritten]:
+            return log.execute(ConfigStateMachine, command, timeout=time_left)
+
         with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
-            written = await log.large_writes.run_small(
-                "config changes",
-                lambda time_left: log.execute(ConfigStateMachine, command, timeout=time_left),
-                timeout,
-                TIMEOUT,
-            )
+            if may_wait or timeout is None:
+                written = await writes.run_small("config changes", write, timeout, TIMEOUT)
+            else:
+                with writes.shedder.admit("config changes", timeout):
+                    written = await write(timeout)
         return written.version
 
     def build_command(

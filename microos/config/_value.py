@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Annotated, Any, Generic, TypeVar
@@ -116,8 +116,10 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         return encode_in_order(cluster.plain_at(self._path, namespaces, documents, "encrypted"))
 
     async def write(self, before: _ValueSnapshot, after: _ValueSnapshot, deadline: float) -> None:
+        # A batch may have a visitor's update too, so a task waits in `ConfigValue.update` instead.
+        timeout = self._time_left(deadline)
         await self._resolver.cluster.commit(
-            self._path, after.own, self._namespaces[-1], self._time_left(deadline), before.version
+            self._path, after.own, self._namespaces[-1], timeout, before.version, may_wait=False
         )
 
     async def confirm(self, before: _ValueSnapshot, deadline: float) -> None:
@@ -263,7 +265,7 @@ class ConfigValue(Handle, Generic[T]):
         )
 
     @in_caller
-    async def update(self, change: Callable[[T], T], *, timeout: float = TIMEOUT) -> T:
+    async def update(self, change: Callable[[T], T], *, timeout: float | None = None) -> T:
         """Atomically replace the cluster's value with `change(value)`, and return the new value.
 
         Concurrent updates on one node are batched into a single write. If `change` raises, the
@@ -274,7 +276,8 @@ class ConfigValue(Handle, Generic[T]):
         Args:
             change: A function that takes the current value and returns the new value. The function
                 is called again after a write conflict, so it should have no side effects.
-            timeout: The overall timeout in seconds, including retries. Defaults to 5.
+            timeout: The overall timeout in seconds, including retries. Defaults to 5, which in a
+                task or an event handler starts again whenever the update is shed.
 
         Raises:
             UnavailableError: If every attempt conflicted with another writer, or too many updates
@@ -284,8 +287,14 @@ class ConfigValue(Handle, Generic[T]):
             UnauthorizedError: Unless the caller may both read and write the document.
             TypeError: If `change` returns a value that is not of the declared type.
         """
-        require_seconds("timeout", timeout)
-        return await in_node(self._authorize_and_update(change, timeout, caller_executor()))
+        if timeout is not None:
+            require_seconds("timeout", timeout)
+        run = caller_executor()
+
+        def try_once(time_left: float) -> Awaitable[T]:
+            return in_node(self._authorize_and_update(change, time_left, run))
+
+        return await self._kernel.backpressure.run("config updates", try_once, timeout, TIMEOUT)
 
     async def _authorize_and_update(
         self, change: Callable[[T], T], timeout: float, run: Executor

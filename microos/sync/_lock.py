@@ -246,7 +246,8 @@ class Sync(Handle):
                 `sync.ttl` setting. The TTL is raised to at least twice the election timeout, so
                 that the lock survives a Raft election.
             wait: Seconds to wait for the lock. Pass 0 to try only once, or `math.inf` to wait
-                forever. Defaults to the `sync.wait` setting.
+                forever. Defaults to the `sync.wait` setting, which in a task or an event handler
+                doesn't count the time for which the request is shed.
             limit: The number of owners that may hold the lock concurrently. The default of 1 makes
                 it a mutex, and a higher number makes it a semaphore. If owners pass different
                 limits, the lowest one applies.
@@ -273,6 +274,7 @@ class Sync(Handle):
             taken
         """
         ttl = self._settings.ttl if ttl is None else ttl
+        has_own_wait = wait is not None
         wait = self._settings.wait if wait is None else wait
         require_str("lock name", name)
         require_seconds("ttl", ttl)
@@ -307,7 +309,7 @@ class Sync(Handle):
             name,
             namespace,
             ttl=ttl,
-            wait=wait,
+            wait=wait if has_own_wait else None,
             limit=owner_limit,
             warn_after=float(warn_after),
         )
@@ -522,7 +524,7 @@ class Lock(Handle):
         name: str,
         namespace: str,
         ttl: float,
-        wait: float,
+        wait: float | None,
         limit: int,
         warn_after: float,
     ) -> None:
@@ -534,7 +536,10 @@ class Lock(Handle):
         """The description of this lock in error messages."""
         self._namespace = namespace
         self._ttl = ttl
-        self._wait = wait
+        self._wait = sync._settings.wait if wait is None else wait
+        self._has_own_wait = wait is not None
+        self._waiting_since = 0.0
+        """The time from which `_wait` counts."""
         self._limit = limit
         self._warn_after = warn_after
         self._holder = (sync._kernel.runtime.host_name, sync._kernel.runtime.pid)
@@ -683,24 +688,21 @@ class Lock(Handle):
 
     async def _queue_up(self, phase: ShutdownPhase) -> Lease:
         """Acquire the lock, rejoining the queue whenever this owner is dropped from it."""
-        started = self._clock.now()
-        wait_deadline = started + self._wait
-        # Even with wait=0, allow enough time for a round trip to the Raft leader.
-        request_deadline = wait_deadline if self._wait > 0 else started + self._sync._settings.wait
+        self._waiting_since = self._clock.now()
         while True:
             session = await self._kernel.log.session(
                 self._ttl,
-                timeout=request_deadline - self._clock.now(),
+                timeout=self._request_timeout(),
                 is_detached=self._is_detached,
             )
             self._session = session
             try:
-                return await self._acquire_in(session, phase, request_deadline, wait_deadline)
+                return await self._acquire_in(session, phase)
             except MicroosError:
                 # An owner drops out of the queue if its session expires, for example during a
                 # network partition, or if the lock is force-released before this task can use it.
                 is_dropped = bool(session.lost) or self._is_revoked
-                can_rejoin = is_dropped and self._clock.now() < wait_deadline
+                can_rejoin = is_dropped and self._clock.now() < self._waiting_since + self._wait
                 if not can_rejoin:
                     raise
                 if self._is_revoked:
@@ -708,20 +710,17 @@ class Lock(Handle):
                     self._owner_number = next(self._sync._owner_numbers)
                     self._is_revoked = False
 
-    async def _acquire_in(
-        self,
-        session: NodeSession,
-        phase: ShutdownPhase,
-        request_deadline: float,
-        wait_deadline: float,
-    ) -> Lease:
+    def _request_timeout(self) -> float:
+        """Return the seconds that are left for joining the queue."""
+        # Even with wait=0, allow enough time for a round trip to the Raft leader.
+        return self._waiting_since + (self._wait or self._sync._settings.wait) - self._clock.now()
+
+    async def _acquire_in(self, session: NodeSession, phase: ShutdownPhase) -> Lease:
         """Acquire the lock within one session.
 
         Args:
             phase: If shutdown reaches this phase before the lock is granted, the lock is released
                 instead of being used.
-            request_deadline: The deadline for the request to join the queue.
-            wait_deadline: The deadline for waiting in the queue.
         """
         # Register before sending the request, so that the grant can't be missed.
         self._token = None
@@ -729,8 +728,8 @@ class Lock(Handle):
         stop_watching = session.on_lost(self._wake)
 
         try:
-            await self._submit_acquire(session, request_deadline)
-            await self._wait_for_turn(session, wait_deadline)
+            await self._submit_acquire(session)
+            await self._wait_for_turn(session, self._waiting_since + self._wait)
             return self._lease_after_wait(session, phase)
         except BaseException:
             # Nobody will use the lock, so a request that may be in the log has to be undone.
@@ -765,12 +764,20 @@ class Lock(Handle):
             rank=self._rank,
         )
 
-    async def _submit_acquire(self, session: NodeSession, deadline: float) -> None:
+    async def _submit_acquire(self, session: NodeSession) -> None:
         """Request the lock, and return once it is granted or this owner is queued."""
         command = self._acquire_command()
         log = self._kernel.log
-        timeout = deadline - self._clock.now()
         kind = None if self._namespace == LEADERS else "lock requests"
+        began_at = self._clock.now()
+        waiting_since = self._waiting_since
+        timeout = self._request_timeout()
+
+        async def request(time_left: float) -> object:
+            if not self._has_own_wait:
+                # The default is for a lock that is held, so a task doesn't spend it on being shed.
+                self._waiting_since = waiting_since + self._clock.now() - began_at
+            return await log.execute(LockStateMachine, command, timeout=time_left, session=session)
 
         # Set the flags first, because the command may commit even if this task is cancelled.
         self._may_be_in_log = True
@@ -778,9 +785,10 @@ class Lock(Handle):
         try:
             result = await log.large_writes.run_small(
                 kind,
-                lambda left: log.execute(LockStateMachine, command, timeout=left, session=session),
-                timeout,
-                default_timeout=self._sync._settings.wait,
+                request,
+                timeout if self._has_own_wait else None,
+                default_timeout=self._sync._settings.wait if self._has_own_wait else timeout,
+                parameter="wait",
             )
         except UncertainError as error:
             # The caller needn't deal with the uncertainty. `_may_be_in_log` is still set, so
