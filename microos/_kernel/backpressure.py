@@ -10,8 +10,8 @@ keeps its slot meanwhile, which stops its worker from taking more.
 
 If each one simply slept and retried, a backlog would flood the callee with retries, and some would
 starve: room appears when a call ends, and the next task in that slot would take it first. So a
-node's background operations on one target share a line, which lets a window of them run at a
-time. The window has no limit until one is shed, and loses it again when the line is empty.
+node's background operations on one target share a window, which lets some of them run at a
+time. It has no limit until one is shed, and loses it again when none is running or waiting.
 
 Simpler rules do as well at ten calls a second and more, but not with a slow service. We simulated
 1,500 tasks on two workers, and a service that completes two calls a second:
@@ -75,71 +75,73 @@ RESERVE_SHARE = 0.25
 CIRCUIT_PATIENCE = 30.0
 """An open circuit is waited out for this many seconds after it first turns a call away."""
 
-LINES_MAX = 1024
-"""The number of targets whose lines are remembered."""
+WINDOWS_MAX = 1024
+"""The number of targets whose windows are remembered."""
 
 
 def is_background_work() -> bool:
     """Return whether the caller is a task or an event handler that still has time to wait."""
     handler = current_deadline.get()
-    return handler is not None and handler.patience() > 0.0
+    return handler is not None and handler.wait_left() > 0.0
 
 
 @dataclass(order=True, unsafe_hash=True)
-class _Place:
-    """One operation's place in a line. Whoever has to give up first goes first."""
+class _Operation:
+    """A call or a write, over all its tries. Whoever has to give up first goes first."""
 
     give_up_at: float
     number: int
-    is_called: trio.Event | None = field(default=None, compare=False)
+    turn: trio.Event | None = field(default=None, compare=False)
     """Set when its turn comes, if it is waiting for that in the node's thread."""
     has_left: bool = field(default=False, compare=False)
 
 
-class _Line:
+class _Window:
     """A node's background operations on one target. Hold `shared_state.lock` to use it."""
 
     def __init__(self, wake: Callable[[trio.Event], object]) -> None:
         self._wake = wake
-        self._places: set[_Place] = set()
-        self.running: dict[_Place, float] = {}
+        self._operations: set[_Operation] = set()
+        self.running: dict[_Operation, float] = {}
         """The operations that have their turn, and when that ends at the latest."""
-        self._waiting: list[_Place] = []
-        self._window = inf
+        self._waiting: list[_Operation] = []
+        self._size = inf
         self._quickest = inf
         """Our best guess at the latency without a queue."""
         self._open_since = self._last_open_at = -inf
         """When an open circuit began to turn operations away, and when it last did."""
 
-    def enter(self, place: _Place) -> None:
+    def enter(self, operation: _Operation) -> None:
         """Queue an operation. One that has had its turn gives that up, but keeps its rank."""
-        self._places.add(place)
-        self.running.pop(place, None)
-        insort(self._waiting, place)
+        self._operations.add(operation)
+        self.running.pop(operation, None)
+        insort(self._waiting, operation)
         self._advance()
 
-    def leave(self, place: _Place) -> None:
-        place.has_left = True
-        self._places.discard(place)
-        if not self._places:  # An overload that has ended mustn't hold back the next burst.
-            self._window = self._quickest = inf
-        self.running.pop(place, None)
-        index = bisect_left(self._waiting, place)
-        if self._waiting[index : index + 1] == [place]:
+    def leave(self, operation: _Operation) -> None:
+        operation.has_left = True
+        self._operations.discard(operation)
+        if not self._operations:  # An overload that has ended mustn't hold back the next burst.
+            self._size = self._quickest = inf
+        self.running.pop(operation, None)
+        index = bisect_left(self._waiting, operation)
+        if self._waiting[index : index + 1] == [operation]:
             del self._waiting[index]
         self._advance()
 
     def end_overdue_turns(self, now: float) -> None:
         """Keep a call with a very long timeout, such as a long poll, from holding up the rest."""
-        self.running = {place: until for place, until in self.running.items() if until > now}
+        self.running = {
+            operation: until for operation, until in self.running.items() if until > now
+        }
         self._advance()
 
     def _advance(self) -> None:
-        while self._waiting and len(self.running) + 1 <= self._window:
-            place = self._waiting.pop(0)
-            self.running[place] = inf
-            if place.is_called is not None:
-                self._wake(place.is_called)
+        while self._waiting and len(self.running) + 1 <= self._size:
+            operation = self._waiting.pop(0)
+            self.running[operation] = inf
+            if operation.turn is not None:
+                self._wake(operation.turn)
 
     def record_open_circuit(self, now: float) -> None:
         # Only calls close a circuit, so one batch can leave it open for the next, hours later.
@@ -157,23 +159,23 @@ class _Line:
         return is_raised_as(error, OverloadedError) and is_overload(error)
 
     def record_shed(self) -> None:
-        self._window = max(1.0, min(self._window, len(self.running)) - 1)
+        self._size = max(1.0, min(self._size, len(self.running)) - 1)
 
     def record_timeout(self) -> None:
-        self._window = max(1.0, self._window - 1)
+        self._size = max(1.0, self._size - 1)
 
     def record_answer(self, sent_at: float, now: float, timeout: float) -> None:
         latency = now - sent_at
         self._last_open_at = -inf
         # An operation that ran alone met no queue of ours, so the target itself takes that long.
-        is_alone = self._window < 1 + GROWTH
+        is_alone = self._size < 1 + GROWTH
         self._quickest = latency if is_alone else min(self._quickest, latency)
         # Growing until we are shed again would keep the callee full, so that it refused visitors.
         # It also lifts its limit now and then, and our calls would then queue until they time out.
         accepted_delay = DELAY_SHARE * max(timeout - self._quickest, self._quickest)
         step = GROWTH * max(-1.0, 1 - (latency - self._quickest) / (accepted_delay or inf))
         if step < 0 or self._waiting:  # A window that isn't used up has proved nothing.
-            self._window = max(1.0, self._window + step)
+            self._size = max(1.0, self._size + step)
 
 
 class Backpressure:
@@ -184,13 +186,13 @@ class Backpressure:
         self._random = random
         wake = portal.marshal(trio.Event.set)
         self._numbers = count()
-        self._line_of = lru_cache(LINES_MAX)(lambda target, variant: _Line(wake))
+        self._window_of = lru_cache(WINDOWS_MAX)(lambda target, variant: _Window(wake))
 
     @in_caller
     async def run(
         self,
         target: str,
-        operation: Callable[[float], Awaitable[R]],
+        try_once: Callable[[float], Awaitable[R]],
         timeout: float | None,
         default_timeout: float,
         variant: Hashable = None,
@@ -200,7 +202,7 @@ class Backpressure:
 
         Args:
             target: What is shed as one, such as "calls to orders.place".
-            operation: Makes one try, given its timeout in seconds.
+            try_once: Makes one try, given its timeout in seconds.
             timeout: The caller's own timeout in seconds, which covers all tries, or None.
             default_timeout: The seconds that each try gets otherwise.
             variant: Tells apart targets of the same name, one of which may have room.
@@ -211,47 +213,47 @@ class Backpressure:
         """
         time_left = default_timeout if timeout is None else timeout
         handler = current_deadline.get()
-        if handler is None or not (handler.patience() > 0.0 and time_left > 0.0):
-            return await operation(time_left)
+        if handler is None or not (handler.wait_left() > 0.0 and time_left > 0.0):
+            return await try_once(time_left)
 
         # Give up early, because a try that left just before the deadline would be uncertain.
         started_at = self._clock.now()
-        patience = min(handler.patience(), inf if timeout is None else timeout)
-        reserve = min(RESERVE_SHARE * patience, default_timeout)
-        give_up_at = started_at + patience - reserve if patience < inf else inf
+        wait_left = min(handler.wait_left(), inf if timeout is None else timeout)
+        reserve = min(RESERVE_SHARE * wait_left, default_timeout)
+        give_up_at = started_at + wait_left - reserve if wait_left < inf else inf
 
         with shared_state.lock:
-            place = _Place(give_up_at, next(self._numbers))
-            line = self._line_of(target, variant)
-            line.enter(place)
+            operation = _Operation(give_up_at, next(self._numbers))
+            window = self._window_of(target, variant)
+            window.enter(operation)
         try:
             rejection = ""
             for sheds in count():
-                if sheds or place not in line.running:
-                    if not await self._wait(line, place, sheds):
+                if sheds or operation not in window.running:
+                    if not await self._wait(window, operation, sheds):
                         break
                     if timeout is not None:
                         time_left = started_at + timeout - self._clock.now()
                     if time_left <= 0.0:  # The caller's event loop was blocked.
                         break
                 try:
-                    return await self._try(line, place, operation, time_left, default_timeout)
+                    return await self._try(window, operation, try_once, time_left, default_timeout)
                 except MicroosError as error:
-                    if not (line.lacks_room(error, self._clock.now()) and is_background_work()):
+                    if not (window.lacks_room(error, self._clock.now()) and is_background_work()):
                         raise
                     rejection = f"; the last rejection was: {error}"
         finally:
             with shared_state.lock:
-                line.leave(place)
+                window.leave(operation)
 
         if not is_background_work():
             limit = "its task or handler has ended"
-        elif patience == timeout:
+        elif wait_left == timeout:
             limit = f"its `{parameter}` has nearly run out; increase or omit that, or add capacity"
         else:
             limit = (
-                "the timeout of its task or handler has nearly run out; increase that, lower the "
-                "`concurrency`, or add capacity"
+                "the `timeout` of its task or handler has nearly run out; increase that until all "
+                "that run at once can be served within it, run fewer at once, or add capacity"
             )
         raise OverloadedError(
             f"nothing was started: {target} are being shed, and this one has waited for "
@@ -262,37 +264,37 @@ class Backpressure:
 
     async def _try(
         self,
-        line: _Line,
-        place: _Place,
-        operation: Callable[[float], Awaitable[R]],
+        window: _Window,
+        operation: _Operation,
+        try_once: Callable[[float], Awaitable[R]],
         timeout: float,
         default_timeout: float,
     ) -> R:
         """Run an operation once, and adjust the window to its outcome."""
         sent_at = self._clock.now()
         with shared_state.lock:
-            line.running[place] = sent_at + default_timeout
+            window.running[operation] = sent_at + default_timeout
         try:
-            result = await operation(timeout)
+            result = await try_once(timeout)
         except MicroosError as error:
             with shared_state.lock:
                 if type(error) is CircuitOpenError:
-                    line.record_open_circuit(self._clock.now())
-                if line.lacks_room(error, self._clock.now()):
-                    line.record_shed()
+                    window.record_open_circuit(self._clock.now())
+                if window.lacks_room(error, self._clock.now()):
+                    window.record_shed()
                 elif isinstance(error, UncertainError) and error.reason == "deadline":
-                    line.record_timeout()
+                    window.record_timeout()
                 elif isinstance(error, RejectedError):  # This is an answer like any other.
-                    line.record_answer(sent_at, self._clock.now(), default_timeout)
+                    window.record_answer(sent_at, self._clock.now(), default_timeout)
             raise
         with shared_state.lock:
-            line.record_answer(sent_at, self._clock.now(), default_timeout)
+            window.record_answer(sent_at, self._clock.now(), default_timeout)
         return result
 
-    async def _wait(self, line: _Line, place: _Place, sheds: int) -> bool:
+    async def _wait(self, window: _Window, operation: _Operation, sheds: int) -> bool:
         """Wait for an operation's turn, and return False if its time or its attempt ends first."""
         try:
-            return await in_node(self._wait_in_node(line, place, sheds))
+            return await in_node(self._wait_in_node(window, operation, sheds))
         except UncertainError as error:
             # A stopping node reports this for all that it was running, but we were only waiting.
             raise NoQuorumError(
@@ -300,23 +302,23 @@ class Backpressure:
                 reason="stopped",
             ) from error
 
-    async def _wait_in_node(self, line: _Line, place: _Place, sheds: int) -> bool:
+    async def _wait_in_node(self, window: _Window, operation: _Operation, sheds: int) -> bool:
         clock = self._clock
         if sheds:
             # Keep our turn during the pause, or the next in line would be shed in our stead.
             pause = PAUSE.jittered_delay(sheds - 1, self._random)
-            await clock.sleep_until(min(clock.now() + pause, place.give_up_at))
+            await clock.sleep_until(min(clock.now() + pause, operation.give_up_at))
         with shared_state.lock:
-            is_called = place.is_called = trio.Event()
-            if sheds and not place.has_left:  # A cancellation reaches this thread late.
-                line.enter(place)
+            turn = operation.turn = trio.Event()
+            if sheds and not operation.has_left:  # A cancellation reaches this thread late.
+                window.enter(operation)
 
         # Nothing cancels a thread, or an asyncio task that outlives its attempt, so keep checking.
-        while is_background_work() and (now := clock.now()) < place.give_up_at:
+        while is_background_work() and (now := clock.now()) < operation.give_up_at:
             with shared_state.lock:
-                line.end_overdue_turns(now)
-                if place in line.running:
+                window.end_overdue_turns(now)
+                if operation in window.running:
                     return True
-            with clock.timeout_at(min(place.give_up_at, now + RETRY_AFTER)):
-                await is_called.wait()
+            with clock.timeout_at(min(operation.give_up_at, now + RETRY_AFTER)):
+                await turn.wait()
         return False

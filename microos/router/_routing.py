@@ -210,8 +210,8 @@ class Routing:
         owner = None
         if (endpoint := self._endpoints.get(contract.name)) is not None:
             default = endpoint.default_timeout(only, default)
-            # One busy key mustn't hold up the calls to idle instances. A line for each key wouldn't
-            # do, because a backlog with many keys would then have no window at all.
+            # One busy key mustn't hold up the calls to idle instances. A window for each key
+            # wouldn't do, because nothing would then hold back a backlog with many keys.
             with shared_state.lock:
                 if key is not None and (candidates := endpoint.selected(only)):
                     owner = owner_of(key, candidates).node_id

@@ -156,7 +156,7 @@ class LocalAttempt:
         self.is_strict = assignment.is_strict
         self.was_declined = assignment.was_declined
         self.has_ended = False
-        self.step_deadline = HandlerDeadline(inf, host.clock.now)
+        self.handler_deadline = HandlerDeadline(inf, host.clock.now)
         self._steps: AttemptSteps | None = None
         """Created on demand, so that a task without steps doesn't pay for it."""
         self._creating_steps = threading.Lock()
@@ -188,7 +188,7 @@ class LocalAttempt:
     def stop(self, reason: str, *, has_lease: bool = True) -> None:
         self._stop_reason = reason
         self.has_ended = True
-        self.step_deadline.waits_until = -inf
+        self.handler_deadline.waits_until = -inf
         if self._scope is not None:
             self._scope.cancel()
 
@@ -200,7 +200,9 @@ class LocalAttempt:
 
     async def _run(self) -> AttemptEnd:
         """Run the function until it ends, times out or is stopped, and wait for it to exit."""
-        self.step_deadline.waits_until = self._clock.now() + self._function.endpoint.options.timeout
+        self.handler_deadline.waits_until = (
+            self._clock.now() + self._function.endpoint.options.timeout
+        )
         timeout_at = self._clock.now() + self._timeout
         if self.is_blocking and timeout_at < inf:
             # A thread can't be cancelled, so its timeout only raises an alarm. It gets no deadline,
@@ -247,7 +249,7 @@ class LocalAttempt:
             error = raised
         finally:
             running_attempt.reset(context_token)
-            self.step_deadline.waits_until = -inf
+            self.handler_deadline.waits_until = -inf
 
         # Cancelling the scope only ends our wait. The function may live on in another thread.
         may_be_running = self._result is None and error is None
@@ -282,7 +284,7 @@ class LocalAttempt:
             metadata=NO_METADATA,
             span=assignment.span,
             is_own=True,
-            waits_until=self.step_deadline.waits_until,
+            waits_until=self.handler_deadline.waits_until,
             on_start=self._note_start,
             span_fields={TASK_ID: assignment.id, "attempt": assignment.attempt},
         )

@@ -79,7 +79,7 @@ class RunningAttempt(Protocol):
     was_declined: bool
     has_ended: bool
     """Whether the function has exited or been told to stop, so that no step may start."""
-    step_deadline: HandlerDeadline
+    handler_deadline: HandlerDeadline
     """Lets a step wait for what is shed, even in a thread that lacks the task's context."""
 
     @property

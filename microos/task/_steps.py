@@ -269,7 +269,9 @@ class AttemptSteps:
         """Set a step's context, because a thread pool doesn't pass on that of the task."""
         step_token = _current_step.set(name)
         attempt_token = running_attempt.set(self._attempt)
-        handler_token = current_deadline.set(current_deadline.get() or self._attempt.step_deadline)
+        handler_token = current_deadline.set(
+            current_deadline.get() or self._attempt.handler_deadline
+        )
         try:
             with using_node(hosting_node.get() or self._node()):
                 yield

@@ -66,7 +66,7 @@ class HandlerDeadline:
         for a `def` task, whose calls must keep working after its timeout.
         """
 
-    def patience(self) -> float:
+    def wait_left(self) -> float:
         """Return the seconds until `waits_until`."""
         return self.waits_until - self._now()
 

@@ -46,6 +46,7 @@ def test_a_backlog_drains_at_the_capacity_of_the_service(
     printer, billing = microos.Service("printer"), microos.Service("billing")
     pool, random = asyncio.Semaphore(connections), Random(seed)
     errors: Counter[type] = Counter()
+    failed_at: list[float] = []
 
     @printer.rpc
     async def render() -> None:
@@ -58,6 +59,7 @@ def test_a_backlog_drains_at_the_capacity_of_the_service(
             await microos.current_node().call(render)
         except microos.MicroosError as error:
             errors[type(error)] += 1
+            failed_at.append(now())
             raise
 
     @testing.cluster(workers, printer, billing, timeout=2000, seed=seed)
@@ -75,6 +77,7 @@ def test_a_backlog_drains_at_the_capacity_of_the_service(
 
         # The first calls all leave before anything is shed, so some of them time out.
         assert set(errors) <= {UncertainError}
+        assert max(failed_at, default=started) < started + 30
         assert tasks / (now() - started) >= 0.9 * connections / latency
 
     scenario()
@@ -96,8 +99,13 @@ def test_a_backlog_for_one_key_does_not_hold_up_calls_to_other_instances(seed: i
         await microos.current_node().with_options(key=key).call(render)
         return now() - started
 
-    invoice = billing.task(name="invoice")(seconds_to_render)
-    receipt = billing.task(name="receipt")(seconds_to_render)
+    @billing.task
+    async def invoice(key: str) -> None:
+        await seconds_to_render(key)
+
+    @billing.task
+    async def receipt(key: str) -> float:
+        return await seconds_to_render(key)
 
     @testing.cluster(3, printer, billing, seed=seed)
     async def scenario(nodes: testing.Cluster) -> None:
@@ -224,8 +232,8 @@ def test_all_background_work_waits(kind: str, shedding: Shedding, seed: int) -> 
     assert [error for error, _ in outcomes] == [None]
 
 
-async def take_lock(node: microos.Node) -> None:
-    async with node.sync.lock("ledger", wait=3 * OVERLOAD):
+async def take_lock(node: microos.Node, wait: float | None = None) -> None:
+    async with node.sync.lock("ledger", wait=wait):
         pass
 
 
@@ -259,6 +267,104 @@ def test_a_write_waits(kind: str, shedding: Shedding, seed: int) -> None:
     assert OVERLOAD <= seconds < OVERLOAD + 2
 
 
+@pytest.mark.parametrize("method", ["update", "rollback"])
+def test_a_config_change_that_reads_first_waits(method: str, shedding: Shedding, seed: int) -> None:
+    async def change() -> None:
+        config = microos.current_node().config
+        version = await config.set("limit", 2)
+        await config.set("limit", 1)
+        shedding.full.add("config changes")
+        if method == "update":
+            await config.value("limit", int).update(lambda limit: limit + 1)
+        else:
+            await config.rollback("limit", version)
+        assert config.value("limit", int).current == 2
+
+    error, seconds = run_in_task(change, shedding, seed)
+
+    assert error is None
+    assert OVERLOAD <= seconds < OVERLOAD + 2
+
+
+def test_being_shed_does_not_use_up_the_default_wait_for_a_held_lock(
+    shedding: Shedding, seed: int
+) -> None:
+    async def take_twice() -> None:
+        async with microos.current_node().sync.lock("ledger"):
+            shedding.full.add("lock requests")
+            await take_lock(microos.current_node())
+
+    error, seconds = run_in_task(take_twice, shedding, seed)
+
+    assert "was not acquired within 15 s" in str(error)
+    assert OVERLOAD + 15 <= seconds < OVERLOAD + 17
+
+
+def sleeper() -> tuple[microos.Service, Callable[[float], Awaitable[None]]]:
+    """Return a service whose calls take as long as their caller says, and a function to call it."""
+    clock = microos.Service("clock")
+
+    @clock.rpc
+    async def sleep(seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def call(seconds: float) -> None:
+        await microos.current_node().with_options(timeout=seconds + 60).call(sleep, seconds)
+
+    return clock, call
+
+
+def test_a_long_poll_does_not_hold_up_other_calls(shedding: Shedding, seed: int) -> None:
+    clock, sleep = sleeper()
+    shedding.full.add("clock.sleep")
+
+    async def call_behind_a_long_poll() -> None:
+        poll = asyncio.create_task(sleep(100))
+        await asyncio.sleep(OVERLOAD + 2)
+        await sleep(0)
+        poll.cancel()
+
+    error, seconds = run_in_task(call_behind_a_long_poll, shedding, seed, clock)
+
+    assert error is None
+    assert seconds < OVERLOAD + 8
+
+
+def test_an_overload_that_has_ended_does_not_slow_a_burst(shedding: Shedding, seed: int) -> None:
+    clock, sleep = sleeper()
+    shedding.full.add("clock.sleep")
+
+    async def burst_after_an_overload() -> None:
+        await sleep(0)
+        await asyncio.gather(*[sleep(1) for _ in range(50)])
+
+    error, seconds = run_in_task(burst_after_an_overload, shedding, seed, clock)
+
+    assert error is None
+    assert seconds < OVERLOAD + 3
+
+
+def test_a_write_that_is_never_refused_does_not_wait_for_others(
+    shedding: Shedding, seed: int
+) -> None:
+    kind = "puts in bucket prices"
+    others: list[asyncio.Future[int]] = []
+
+    @microos.cached(ttl=60, name="prices")
+    async def price(item: int) -> int:
+        if item == 1:  # Storing this result must not queue behind the claim for another.
+            shedding.full.add(kind)
+            others.append(asyncio.ensure_future(price(2)))
+            await asyncio.sleep(1)
+        return item
+
+    error, seconds = run_in_task(lambda: price(1), shedding, seed)
+
+    assert shedding.counts[kind] > 1
+    assert error is None
+    assert seconds < 2
+
+
 def test_a_call_to_another_cluster_waits(shedding: Shedding, seed: int) -> None:
     billing = microos.Service("billing")
 
@@ -279,19 +385,26 @@ def test_a_call_to_another_cluster_waits(shedding: Shedding, seed: int) -> None:
     scenario()
 
 
-@pytest.mark.parametrize("limit", ["call", "write", "task"])
+@pytest.mark.parametrize("limit", ["call", "write", "update", "lock", "task"])
 def test_a_timeout_bounds_the_whole_wait(limit: str, shedding: Shedding, seed: int) -> None:
-    shedding.full.add("config changes")
+    shedding.full |= {"config changes", "lock requests"}
     works: dict[str, Work] = {
         "call": lambda: call_render(timeout=8),
         "write": lambda: microos.current_node().config.set("limit", 1, timeout=8),
+        "update": lambda: (
+            microos.current_node()
+            .config.value("limits", dict)
+            .update(lambda _: {"pages": 1}, timeout=8)
+        ),
+        "lock": lambda: take_lock(microos.current_node(), wait=8),
         "task": call_render,
     }
 
     error, seconds = run_in_task(works[limit], shedding, seed, timeout=8 if limit == "task" else 60)
 
     assert isinstance(error, OverloadedError)
-    assert "nearly run out" in str(error)
+    culprit = {"lock": "`wait`", "task": "its task or handler"}.get(limit, "`timeout`")
+    assert f"{culprit} has nearly run out" in str(error)
     assert 5 < seconds < 8
 
 

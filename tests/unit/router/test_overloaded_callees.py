@@ -16,6 +16,7 @@ from microos.router._breaker import CircuitStateChanged
 from microos.router._outliers import InstanceEjected
 from tests.support.log_events import is_logged
 from tests.support.scenarios.limits import USE, known
+from tests.support.shedding import Shedding
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -109,6 +110,35 @@ def test_a_canary_that_alone_sheds_is_kept() -> None:
         assert cluster[0].routes.all() == {"api": {"2": 0.5}}
 
     run_cluster(scenario, 3, services=Api({1: 0.001, 2: 0.1}))
+
+
+def test_a_canary_whose_own_calls_are_shed_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    def services(machine: int) -> Sequence[Service]:
+        service = Service("api", version=str(machine))
+
+        @service.rpc
+        async def use() -> int:
+            if machine == 2:
+                await microos.current_node().call(query)
+            return machine
+
+        return [(), (service,), (service, database)][machine]
+
+    database = Service("database")
+
+    @database.rpc
+    async def query() -> None: ...
+
+    async def scenario(cluster: Cluster) -> None:
+        await known(cluster, 2)
+        await cluster[0].routes.split("api", {"2": 0.5})
+
+        assert (await offer(cluster, 500, seconds=10.0))["RemoteError"] > 100
+
+        assert cluster[0].routes.all() == {"api": {"2": 0.5}}
+
+    Shedding(monkeypatch, "database.query")
+    run_cluster(scenario, 3, services=services)
 
 
 @pytest.mark.guarantee("calls", "Overloaded instances")
