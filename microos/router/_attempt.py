@@ -402,8 +402,6 @@ def _evidence_of(error: MicroosError | None, endpoint: str) -> Evidence | None:
         return "works"
     if isinstance(error, OverloadedError):
         return None  # No handler ran.
-    if is_overload(error):
-        return None  # One of the handler's own calls was shed, which a visitor can bring about.
     if is_mismatch(error, endpoint):
         return "mismatch"
     if outcome_of(error) != FAILED:

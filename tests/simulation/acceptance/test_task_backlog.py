@@ -319,7 +319,7 @@ def test_a_long_poll_does_not_hold_up_other_calls(shedding: Shedding, seed: int)
     shedding.full.add("clock.sleep")
 
     async def call_behind_a_long_poll() -> None:
-        poll = asyncio.create_task(sleep(100))
+        poll = asyncio.ensure_future(sleep(100))
         await asyncio.sleep(OVERLOAD + 2)
         await sleep(0)
         poll.cancel()

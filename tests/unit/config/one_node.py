@@ -13,6 +13,7 @@ from microos._base.clock import SystemClock
 from microos._base.security.access import Authorizer
 from microos._base.security.keyring import Keyring
 from microos._base.types import Index, SessionId, Term
+from microos._kernel.backpressure import Backpressure
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.scheduler import TrioScheduler
@@ -46,8 +47,10 @@ class OneNode:
         self.scheduler = TrioScheduler(self.runtime.clock)
         self.scheduler.nursery = nursery
         unused: Any = None  # No write has to wait, because each one completes immediately.
+        portal: Any = SimpleNamespace(marshal=lambda function: function)
+        self.backpressure = Backpressure(self.runtime.clock, portal, unused)
         self.large_writes = LargeWriteQueue(
-            "log.large_writes", self.scheduler, unused, unused, unused, window_max=1
+            "log.large_writes", self.scheduler, unused, unused, self.backpressure, window_max=1
         )
         self._index = 0
         # This object stands in for every part of the kernel.
