@@ -6,8 +6,8 @@ import asyncio
 import resource
 import threading
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
@@ -92,6 +92,15 @@ class RequestPool:
         with self._lock:
             self._shares.give_back(caller, amount)
             self._grant()
+
+    @asynccontextmanager
+    async def holding(self, caller: str, amount: int) -> AsyncIterator[None]:
+        """Hold part of the pool during a `with` block. This raises the same errors as `take`."""
+        await self.take(caller, amount)
+        try:
+            yield
+        finally:
+            self.give_back(caller, amount)
 
     def _withdraw(self, caller: str, waiter: _Waiter) -> None:
         with self._lock:

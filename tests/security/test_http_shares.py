@@ -41,6 +41,12 @@ def wait() -> None:
     may_return.wait(TIMEOUT)
 
 
+@shop.rpc(timeout=30.0)
+def keep(value: Any) -> None:
+    running.append(None)
+    may_return.wait(TIMEOUT)
+
+
 @shop.rpc
 def ping() -> None:
     pass
@@ -232,6 +238,37 @@ def test_an_account_gets_half_of_the_room_for_bodies(
         assert not waiting.is_body_wanted
         stalled[0].task.cancel()
         assert await waiting.result() == 200
+
+    run(node, scenario)
+
+
+@pytest.mark.parametrize("item", [b"[[[]]]", b'{"":{}}', b"0,0"], ids=bytes.decode)
+def test_an_account_has_one_body_full_of_values_decoded_at_a_time(
+    node: blocking.Node, log_in: Callable[[str], str], monkeypatch: pytest.MonkeyPatch, item: bytes
+) -> None:
+    monkeypatch.setattr(pools, "QUEUE_TIMEOUT", 0.0)  # This reveals who would have to wait.
+    items = b"[%b]" % b",".join([item] * 200_000)
+    call = b'{"timeout_s": 30, "arguments": [%b]}' % items
+    dense = b'{"value": %b}' % items
+    text = b'{"value": "%b"}' % (b"x" * 1_000_000)
+
+    async def scenario(send: Send) -> None:
+        ann, bob = log_in("ann"), log_in("bob")
+        first = send("POST /api/v1/calls/shop.keep", ann, call, len(call))
+        await until(lambda: running)
+
+        for each in bindings():
+            if each.has_body:
+                second = send(f"{each.method} /api/v1{example_of(each.path)}", ann, dense)
+                assert await second.result() == 429, each.path
+                assert b"values in request bodies" in second.response
+
+        line = "PUT /api/v1/store/carts/a"
+        assert await send(line, ann, text).result() == 200
+        assert await send(line, bob, dense).result() == 200
+        may_return.set()
+        assert await first.result() == 200
+        assert await send(line, ann, dense).result() == 200
 
     run(node, scenario)
 

@@ -67,7 +67,10 @@ BODY_MAX = 2 * MIB
 """The maximum size of a request body, large enough for a base64-encoded event of 1 MiB."""
 
 BODIES_MAX = 8 * BODY_MAX
-"""The combined size of the bodies of all requests in progress. Decoding can multiply it by 40."""
+"""The combined size of the bodies of all requests in progress."""
+
+VALUES_MAX = 1_200_000
+"""The JSON values in those bodies, once they are decoded. 2 MiB of records have about 200,000."""
 
 STREAM_BUFFER = 16
 """The number of items buffered for a slow reader before backpressure is applied to the
@@ -124,6 +127,20 @@ def bindings() -> list[HttpBinding]:
     """Return the bindings of all operations that declare `http`, with literal paths first."""
     exposed = [HttpBinding(each, *each.http.split()) for each in operations().values() if each.http]
     return sorted(exposed, key=lambda binding: binding.path)
+
+
+def values_to_reserve(body: bytes) -> int:
+    """Return how much of `VALUES_MAX` a body needs, without decoding it.
+
+    Bytes say little about the cost. 2 MiB of text take a millisecond, but 2 MiB of `[[[]]]` become
+    a million lists, which take 80 MiB and keep the node's thread busy for a second. An account's
+    share of the bytes has room for four of those, and everyone else would wait for them all.
+    """
+    # Punctuation in strings counts too, which at worst makes a request wait.
+    values = sum(map(body.count, b"[{,"))
+    # Every body must fit into a share. If the worst take a third, an account has room for one at a
+    # time, and a second account for another.
+    return min(values, VALUES_MAX // 3)
 
 
 class ApiRequest(NamedTuple):
