@@ -20,13 +20,14 @@ Protocol messages don't use this package. They are serialized by `microos._base.
 produces a canonical encoding.
 """
 
-from microos._base.values.codec import UNTYPED, Codec, codec_of, storage_codec_of
+from microos._base.values.codec import UNTYPED, Codec, EncodedValue, codec_of, storage_codec_of
 from microos._base.values.errors import InvalidValueError
 from microos._base.values.shapes import hints_of
 
 __all__ = [
     "UNTYPED",
     "Codec",
+    "EncodedValue",
     "InvalidValueError",
     "codec_of",
     "hints_of",

@@ -56,6 +56,21 @@ class _RoundTrip(NamedTuple):
     """The value that a reader would get. It may be None if the caller doesn't need it."""
 
 
+class EncodedValue:
+    """An untyped value that one thread has encoded, so that `Codec.encode` in another needn't.
+
+    Raises:
+        TypeError: If the value can't be encoded.
+    """
+
+    __slots__ = ("data", "format", "value")
+
+    def __init__(self, value: Any, format: Format) -> None:
+        self.value = value
+        self.format = format
+        self.data = UNTYPED.encode(value, format=format)
+
+
 def codec_of(hint: Any, where: str) -> Codec[Any]:
     """Return the codec for a declared type.
 
@@ -190,6 +205,10 @@ class Codec(Generic[T]):
         """
         if self.hint is Any and format == "msgpack" and (data := encode_literal(value)):
             return data
+        if type(value) is EncodedValue:
+            if self.hint is Any and format == value.format:
+                return value.data
+            value = value.value  # It has yet to be validated against our type.
         try:
             if type(value) is self._always_valid_class:
                 return self._write(value, format, allows_substitutes=False)

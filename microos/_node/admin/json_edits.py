@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from microos._base.codec import encode_in_order
-from microos._base.values import UNTYPED
+from microos._base.values import UNTYPED, EncodedValue
 from microos._base.values.tags import PREFIX, UNSET, is_tag, resolve_tags, tag
 from microos._node.admin.output import json_text, to_jsonable
 from microos._node.internals import features_of
@@ -44,7 +44,7 @@ class EditedValue(NamedTuple):
 
 
 async def apply_edits(
-    node: Node, path: str, edited: Any, base_version: int | None, namespace: str
+    node: Node, path: str, submitted: Any, base_version: int | None, namespace: str
 ) -> EditedValue:
     """Merge the JSON that a user submitted into the stored value that it was derived from.
 
@@ -52,12 +52,13 @@ async def apply_edits(
         base_version: The version that was edited. Defaults to the latest one or, if the value is an
             unedited copy of an earlier version without secrets, to that version.
     """
+    edited = submitted.value if isinstance(submitted, EncodedValue) else submitted
     if base_version is None and not isinstance(edited, dict | list):
-        return EditedValue(edited)  # A scalar simply replaces the stored value.
+        return EditedValue(submitted)  # A scalar simply replaces the stored value.
     try:
         versions = features_of(node).config_edits.stored_history(path, namespace)
     except UnauthorizedError:
-        return EditedValue(edited)  # A caller who can't read the value can only replace it.
+        return EditedValue(submitted)  # A caller who can't read the value can only replace it.
 
     if base_version not in (None, _NO_DOCUMENT, *versions):
         raise RejectedError(
@@ -65,7 +66,7 @@ async def apply_edits(
             "document and repeat the edit"
         )
     if not versions:
-        return EditedValue(edited)  # Nothing is stored yet, so there is nothing to preserve.
+        return EditedValue(submitted)  # Nothing is stored yet, so there is nothing to preserve.
 
     # Comparing large documents would block the node's event loop.
     runtime = features_of(node).kernel.runtime

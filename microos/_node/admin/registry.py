@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     import trio
 
     from microos._base.clock import Clock
+    from microos._base.values.writer import Format
     from microos._node.node import Node
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -128,6 +129,11 @@ class AdminOperation:
     """The maximum number of open HTTP streams of this operation. One account gets half."""
     is_traffic: bool = False
     """Whether applications send this in bulk, so that the HTTP API sheds it under overload."""
+    encodes: tuple[str, Format] | None = None
+    """The parameter whose value goes to a codec, and in which format.
+
+    Over HTTP, it arrives as an `EncodedValue`.
+    """
     has_envelope: bool = True
     """Whether the HTTP API wraps the result in an object with the keys `meta` and `data`."""
     cloudevents: bool = False

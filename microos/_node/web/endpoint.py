@@ -9,8 +9,8 @@
 | the result | `data` in the envelope of `responses.py` |
 | a stream | server-sent events, or an array if it has the parameter `limit` |
 
-Operations run in the node's thread. A worker thread waits for each operation and encodes its
-result, so that neither the node's event loop nor the server's is blocked.
+Operations run in the node's thread. A worker thread prepares each operation's arguments, waits for
+it and encodes its result, so that neither the node's event loop nor the server's is blocked.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from microos._base.extras import missing_extra
 from microos._base.limits import MIB
 from microos._base.security.access import OWNER_NAME, Actor, ActorKind, Identity, on_behalf_of
 from microos._base.telemetry.log_record import log_event
+from microos._base.values import EncodedValue
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.admin.cluster_view import current_members, milliseconds
 from microos._node.admin.operations import operations
@@ -133,7 +134,7 @@ def values_to_reserve(body: bytes) -> int:
     """Return how much of `VALUES_MAX` a body needs, without decoding it.
 
     Bytes say little about the cost. 2 MiB of text take a millisecond, but 2 MiB of `[[[]]]` become
-    a million lists, which take 80 MiB and keep the node's thread busy for a second. An account's
+    a million lists, which take 80 MiB, and a second or more of the interpreter. An account's
     share of the bytes has room for four of those, and everyone else would wait for them all.
     """
     # Punctuation in strings counts too, which at worst makes a request wait.
@@ -304,6 +305,14 @@ class OperationEndpoint:
         operation = self._operation
         is_read = self._binding.method == "GET"
         arguments = self._arguments(request)
+        if operation.encodes and operation.encodes[0] in arguments:
+            # Encoding a million nested lists takes seconds. In the node's thread, that would stop
+            # every other caller's requests, and the node's heartbeats too.
+            name, format = operation.encodes
+            try:
+                arguments[name] = EncodedValue(arguments[name], format)
+            except TypeError as error:
+                raise RejectedError(f"{operation.name}: {error}") from error
         caller = HttpCaller.from_request(self._get_node(), request)
         result, meta = caller.wait_for(self._invoke(caller, arguments))
 

@@ -36,7 +36,8 @@ from cloudevents.core.exceptions import CloudEventValidationError
 from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import REQUIRED_ATTRIBUTES, CloudEvent
 
-from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order
+from microos._base.codec import DECODE_ERRORS
+from microos._base.values import EncodedValue
 from microos._node.admin.operations.event import NewEvent
 from microos.event._cloud_events import BATCH, EVENT, JSON
 from microos.event._record import media_type
@@ -181,16 +182,15 @@ def _string(name: str, value: object) -> str:
 
 
 def _value(data: Any, kind: str) -> Any:
-    """Return the value to publish: the decoded value for JSON, and bytes or a string otherwise."""
+    """Return the value to publish: an `EncodedValue` for JSON, and otherwise bytes or a string."""
     if kind.endswith("+json"):
         return data if isinstance(data, bytes) else msgspec.json.encode(data)
     if kind in ("", JSON):
         value = _from_json("data", data) if kind and isinstance(data, bytes) else data
         try:
-            encode_in_order(value)
-        except ENCODE_ERRORS as error:
-            raise ValueError(f"data: cannot be encoded as MessagePack: {error}") from error
-        return value
+            return EncodedValue(value, "msgpack")
+        except TypeError as error:
+            raise ValueError(f"data: {error}") from error
     if data is not None and not isinstance(data, str | bytes):
         raise ValueError(f"data: expected a string, because datacontenttype is {kind}")
     return data or ""

@@ -267,6 +267,7 @@ def _rejection(
     scope="microos:config:write",
     scope_for=admin_if_built_in("microos:config:write"),
     http="PUT /config/{path}",
+    encodes=("value", "document"),
     show=_show_written,
 )
 async def set_value(

@@ -109,6 +109,7 @@ async def read_document(
     scope="microos:config:read",
     scope_for=admin_if_built_in("microos:config:read"),
     resource="config.get",
+    encodes=("value", "document"),
 )
 async def validate(
     node: Node,

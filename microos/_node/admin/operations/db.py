@@ -179,6 +179,7 @@ async def count(
     scope="microos:db:write",
     http="PUT /databases/{database}/{table}/{id:path}",
     show="{table} {id} is at version {version}",
+    encodes=("value", "json"),
     is_traffic=True,
 )
 async def put(

@@ -116,6 +116,7 @@ class RetentionPolicy(Struct):
     scope="microos:event:write",
     http="POST /messages/{topic}",
     show="{subscribers} subscribers",
+    encodes=("message", "msgpack"),
     is_traffic=True,
 )
 async def publish_message(node: Node, topic: TopicName, message: Json) -> MessagePublished:

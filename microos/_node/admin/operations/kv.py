@@ -160,6 +160,7 @@ async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeySt
     http="PUT /store/{bucket}/{key:path}",
     show="{bucket} {key} is at version {version}",
     check=_check_condition,
+    encodes=("value", "msgpack"),
     is_traffic=True,
 )
 async def put(
