@@ -21,6 +21,7 @@ from starlette.routing import Route
 
 import microos
 from microos import blocking
+from microos._base.values import Codec
 from microos._node.web.endpoint import BODIES_MAX, BODY_MAX, HttpBinding, bindings
 from microos.http import _application as application
 from microos.http import _pools as pools
@@ -29,6 +30,8 @@ from microos.http._shedding import RouteShedders
 from tests.support.processes import TIMEOUT
 
 ADMIN = "microos:admin"
+
+NESTED = {"a": json.loads("[" * 30 + "]" * 30)}
 
 shop = microos.Service("shop")
 may_return = threading.Event()
@@ -86,6 +89,8 @@ class Request:
         self._body = body
         method, path = line.split()
         headers = {"host": "node", "authorization": authorization}
+        if path == "/api/v1/events":
+            headers["content-type"] = "application/cloudevents+json"
         if size:
             headers["content-length"] = str(size)
         scope: dict[str, Any] = {
@@ -269,6 +274,46 @@ def test_an_account_has_one_body_full_of_values_decoded_at_a_time(
         may_return.set()
         assert await first.result() == 200
         assert await send(line, ann, dense).result() == 200
+
+    run(node, scenario)
+
+
+@pytest.mark.parametrize(
+    ("line", "body"),
+    [
+        ("PUT /store/carts/a", {"value": NESTED}),
+        ("PUT /databases/shop/orders/a", {"value": NESTED}),
+        ("PUT /config/written", {"value": NESTED}),
+        ("POST /config/checked/validate", {"value": NESTED}),
+        ("POST /messages/a", {"message": NESTED}),
+        ("POST /events", {"specversion": "1.0", "id": "1", "source": "a", "type": "a", "data": NESTED}),
+    ],
+)
+def test_others_are_served_while_a_value_is_being_encoded(
+    node: blocking.Node,
+    log_in: Callable[[str], str],
+    monkeypatch: pytest.MonkeyPatch,
+    line: str,
+    body: dict[str, Any],
+) -> None:
+    write = Codec._write
+
+    def stall(self: Codec[Any], value: Any, *arguments: Any, **options: Any) -> bytes:
+        if value == NESTED:
+            running.append(None)
+            may_return.wait(2 * TIMEOUT)
+        return write(self, value, *arguments, **options)
+
+    monkeypatch.setattr(Codec, "_write", stall)
+    data = json.dumps(body).encode()
+
+    async def scenario(send: Send) -> None:
+        ann, bob = log_in("ann"), log_in("bob")
+        slow = send(line.replace(" ", " /api/v1"), ann, data, len(data))
+        await until(lambda: running)
+
+        assert await send("PUT /api/v1/store/carts/b", bob, b'{"value": 1}').result() == 200
+        assert not slow.status
 
     run(node, scenario)
 
