@@ -203,6 +203,11 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         _validate(command)
         current = self.get(command.namespace, command.name)
         _check_version(command, current, self.version_of(command.namespace, command.name))
+        if not isinstance(command, DeleteDocument):
+            # This is only a shortcut to the same error. Validating a million values before counting
+            # them would block the node's thread for seconds.
+            data = command.document if isinstance(command, PutDocument) else command.value
+            _check_values(command.name, data, current)
         return _document_after(command, current)
 
     def version_of(self, namespace: str, name: str) -> Version:

@@ -32,6 +32,7 @@ from tests.support.processes import TIMEOUT
 ADMIN = "microos:admin"
 
 NESTED = {"a": json.loads("[" * 30 + "]" * 30)}
+EVENT = {"specversion": "1.0", "id": "1", "source": "a", "type": "a"}
 
 shop = microos.Service("shop")
 may_return = threading.Event()
@@ -286,7 +287,7 @@ def test_an_account_has_one_body_full_of_values_decoded_at_a_time(
         ("PUT /config/written", {"value": NESTED}),
         ("POST /config/checked/validate", {"value": NESTED}),
         ("POST /messages/a", {"message": NESTED}),
-        ("POST /events", {"specversion": "1.0", "id": "1", "source": "a", "type": "a", "data": NESTED}),
+        ("POST /events", {**EVENT, "data": NESTED}),
     ],
 )
 def test_others_are_served_while_a_value_is_being_encoded(

@@ -205,7 +205,7 @@ class Codec(Generic[T]):
         """
         if self.hint is Any and format == "msgpack" and (data := encode_literal(value)):
             return data
-        if type(value) is EncodedValue:
+        if isinstance(value, EncodedValue):
             if self.hint is Any and format == value.format:
                 return value.data
             value = value.value  # It has yet to be validated against our type.
