@@ -21,6 +21,7 @@ from starlette.routing import Route
 
 import microos
 from microos import blocking
+from microos._base.values import Codec
 from microos._node.web.endpoint import BODIES_MAX, BODY_MAX, HttpBinding, bindings
 from microos.http import _application as application
 from microos.http import _pools as pools
@@ -30,6 +31,9 @@ from tests.support.processes import TIMEOUT
 
 ADMIN = "microos:admin"
 
+NESTED = {"a": json.loads("[" * 30 + "]" * 30)}
+EVENT = {"specversion": "1.0", "id": "1", "source": "a", "type": "a"}
+
 shop = microos.Service("shop")
 may_return = threading.Event()
 running: list[None] = []
@@ -37,6 +41,12 @@ running: list[None] = []
 
 @shop.rpc(timeout=30.0)
 def wait() -> None:
+    running.append(None)
+    may_return.wait(TIMEOUT)
+
+
+@shop.rpc(timeout=30.0)
+def keep(value: Any) -> None:
     running.append(None)
     may_return.wait(TIMEOUT)
 
@@ -80,6 +90,8 @@ class Request:
         self._body = body
         method, path = line.split()
         headers = {"host": "node", "authorization": authorization}
+        if path == "/api/v1/events":
+            headers["content-type"] = "application/cloudevents+json"
         if size:
             headers["content-length"] = str(size)
         scope: dict[str, Any] = {
@@ -232,6 +244,77 @@ def test_an_account_gets_half_of_the_room_for_bodies(
         assert not waiting.is_body_wanted
         stalled[0].task.cancel()
         assert await waiting.result() == 200
+
+    run(node, scenario)
+
+
+@pytest.mark.parametrize("item", [b"[[[]]]", b'{"":{}}', b"0,0"], ids=bytes.decode)
+def test_an_account_has_one_body_full_of_values_decoded_at_a_time(
+    node: blocking.Node, log_in: Callable[[str], str], monkeypatch: pytest.MonkeyPatch, item: bytes
+) -> None:
+    monkeypatch.setattr(pools, "QUEUE_TIMEOUT", 0.0)  # This reveals who would have to wait.
+    items = b"[%b]" % b",".join([item] * 200_000)
+    call = b'{"timeout_s": 30, "arguments": [%b]}' % items
+    dense = b'{"value": %b}' % items
+    text = b'{"value": "%b"}' % (b"x" * 1_000_000)
+
+    async def scenario(send: Send) -> None:
+        ann, bob = log_in("ann"), log_in("bob")
+        first = send("POST /api/v1/calls/shop.keep", ann, call, len(call))
+        await until(lambda: running)
+
+        for each in bindings():
+            if each.has_body:
+                second = send(f"{each.method} /api/v1{example_of(each.path)}", ann, dense)
+                assert await second.result() == 429, each.path
+                assert b"values in request bodies" in second.response
+
+        line = "PUT /api/v1/store/carts/a"
+        assert await send(line, ann, text).result() == 200
+        assert await send(line, bob, dense).result() == 200
+        may_return.set()
+        assert await first.result() == 200
+        assert await send(line, ann, dense).result() == 200
+
+    run(node, scenario)
+
+
+@pytest.mark.parametrize(
+    ("line", "body"),
+    [
+        ("PUT /store/carts/a", {"value": NESTED}),
+        ("PUT /databases/shop/orders/a", {"value": NESTED}),
+        ("PUT /config/written", {"value": NESTED}),
+        ("POST /config/checked/validate", {"value": NESTED}),
+        ("POST /messages/a", {"message": NESTED}),
+        ("POST /events", {**EVENT, "data": NESTED}),
+    ],
+)
+def test_others_are_served_while_a_value_is_being_encoded(
+    node: blocking.Node,
+    log_in: Callable[[str], str],
+    monkeypatch: pytest.MonkeyPatch,
+    line: str,
+    body: dict[str, Any],
+) -> None:
+    write = Codec._write
+
+    def stall(self: Codec[Any], value: Any, *arguments: Any, **options: Any) -> bytes:
+        if value == NESTED:
+            running.append(None)
+            may_return.wait(2 * TIMEOUT)
+        return write(self, value, *arguments, **options)
+
+    monkeypatch.setattr(Codec, "_write", stall)
+    data = json.dumps(body).encode()
+
+    async def scenario(send: Send) -> None:
+        ann, bob = log_in("ann"), log_in("bob")
+        slow = send(line.replace(" ", " /api/v1"), ann, data, len(data))
+        await until(lambda: running)
+
+        assert await send("PUT /api/v1/store/carts/b", bob, b'{"value": 1}').result() == 200
+        assert not slow.status
 
     run(node, scenario)
 
