@@ -59,16 +59,21 @@ class _RoundTrip(NamedTuple):
 class EncodedValue:
     """An untyped value that one thread has encoded, so that `Codec.encode` in another needn't.
 
-    Raises:
-        TypeError: If the value can't be encoded.
+    If the value can't be encoded, it is `Codec.encode` that raises, so that the error names the
+    value's destination and reaches the code that expects it.
     """
 
-    __slots__ = ("data", "format", "value")
+    __slots__ = ("format", "outcome", "value")
 
     def __init__(self, value: Any, format: Format) -> None:
         self.value = value
         self.format = format
-        self.data = UNTYPED.encode(value, format=format)
+        self.outcome: bytes | str
+        """The encoding, or else why there is none."""
+        try:
+            self.outcome = UNTYPED.encode(value, format=format)
+        except TypeError as error:
+            self.outcome = str(error.__cause__ or error)
 
 
 def codec_of(hint: Any, where: str) -> Codec[Any]:
@@ -205,11 +210,14 @@ class Codec(Generic[T]):
         """
         if self.hint is Any and format == "msgpack" and (data := encode_literal(value)):
             return data
-        if isinstance(value, EncodedValue):
-            if self.hint is Any and format == value.format:
-                return value.data
-            value = value.value  # It has yet to be validated against our type.
         try:
+            if isinstance(value, EncodedValue):
+                encoded, value = value, value.value
+                if self.hint is Any and format == encoded.format:
+                    if isinstance(encoded.outcome, str):
+                        raise InvalidValueError(encoded.outcome)
+                    return encoded.outcome
+                # Otherwise, it has yet to be validated against our type.
             if type(value) is self._always_valid_class:
                 return self._write(value, format, allows_substitutes=False)
             return self._round_trip(value, format).data

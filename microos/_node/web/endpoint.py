@@ -309,10 +309,7 @@ class OperationEndpoint:
             # Encoding a million nested lists takes seconds. In the node's thread, that would stop
             # every other caller's requests, and the node's heartbeats too.
             name, format = operation.encodes
-            try:
-                arguments[name] = EncodedValue(arguments[name], format)
-            except TypeError as error:
-                raise RejectedError(f"{operation.name}: {error}") from error
+            arguments[name] = EncodedValue(arguments[name], format)
         caller = HttpCaller.from_request(self._get_node(), request)
         result, meta = caller.wait_for(self._invoke(caller, arguments))
 

@@ -187,10 +187,10 @@ def _value(data: Any, kind: str) -> Any:
         return data if isinstance(data, bytes) else msgspec.json.encode(data)
     if kind in ("", JSON):
         value = _from_json("data", data) if kind and isinstance(data, bytes) else data
-        try:
-            return EncodedValue(value, "msgpack")
-        except TypeError as error:
-            raise ValueError(f"data: {error}") from error
+        encoded = EncodedValue(value, "msgpack")
+        if isinstance(encoded.outcome, str):  # Refuse a batch before any of it is published.
+            raise ValueError(f"data: cannot encode the value: {encoded.outcome}")
+        return encoded
     if data is not None and not isinstance(data, str | bytes):
         raise ValueError(f"data: expected a string, because datacontenttype is {kind}")
     return data or ""

@@ -285,6 +285,9 @@ def test_a_config_value_is_checked_against_the_types_of_all_applications(gateway
     assert wrong == [("orders.book.cents", "Expected `int`, got `str`")]
     assert [path for path, _ in errors({})] == ["orders.book"]
     assert [path for path, _ in errors("(secret)")] == ["orders"]
+    ((path, message),) = errors({"book": book | {"cents": 2**70}})
+    assert path == "orders"
+    assert message.startswith("config 'orders': cannot encode the value")
     assert node.config.get("orders") is None
 
 
