@@ -93,7 +93,7 @@ def is_exempt(view: object, method: str) -> bool:
     # `as_view` keeps the class in `view_class`. Django REST framework's view sets use `cls`, and
     # map each method to one of their actions.
     owner = getattr(view, "view_class", None) or getattr(view, "cls", view)
-    actions = getattr(view, "actions", None) or {}
+    actions = getattr(view, "actions", {}) if hasattr(view, "cls") else {}
     handler = getattr(owner, actions.get(method.lower(), method.lower()), None)
     return any(hasattr(each, "microos_shedding_exempt") for each in (view, owner, handler))
 

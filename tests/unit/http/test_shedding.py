@@ -20,8 +20,9 @@ from django.http import HttpResponse
 from django.test import override_settings
 from django.urls import path as django_path
 from fastapi import APIRouter, FastAPI, Request, WebSocket
+from starlette.endpoints import HTTPEndpoint
 from starlette.middleware.cors import CORSMiddleware
-from starlette.responses import StreamingResponse
+from starlette.responses import Response, StreamingResponse
 
 import microos
 from microos import blocking
@@ -531,6 +532,24 @@ def test_the_api_sheds_calls_and_serves_operators_without_the_default_threads(
         assert not [line for line in metrics if 'error="503"' in line]
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+def test_an_endpoint_class_with_actions_is_not_taken_for_a_view_set() -> None:
+    class Orders(HTTPEndpoint):
+        actions = ("approve", "reject")
+
+        async def get(self, request: Request) -> Response:
+            return Response()
+
+    app = FastAPI()
+    app.router.add_route("/orders", Orders)  # type: ignore[arg-type]
+    starlette.install(app, settings=microos.Settings.local())
+
+    async def main() -> None:
+        async with app.router.lifespan_context(app), client_of(app) as client:
+            assert (await client.get("/orders")).status_code == 200
+
+    asyncio.run(main())
 
 
 @pytest.mark.parametrize(
