@@ -64,7 +64,8 @@ class _HeapKernel:
         self.views = views
         self.returning = dict
         self.metrics = Registry()
-        self.recorder = None  # Operations are started with `post`, which records no spans.
+        # Operations are started with `post`, which records no spans and never waits for room.
+        self.recorder = self.backpressure = None
         self.set_in_sync_epoch = set_in_sync_epoch
         self.spawn = self.on_change = self.on_start = self.on_stop = _ignore
         self.add_condition = self.add_handover = self.set_fill_progress = _ignore

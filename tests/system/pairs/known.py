@@ -12,7 +12,12 @@ DEFECTS = (
     Defect(
         "no worker starts during an engine's outage",
         needs="outage reload",
-        symptoms=("workers don't start", "traceback", "visitors were turned away"),
+        symptoms=(
+            "workers don't start",
+            "traceback",
+            "visitors were turned away",
+            "doctor reports logged_problem",  # A task's child process can't start either.
+        ),
         example="uvicorn kafka sqlite outage reload",
     ),
     Defect(
