@@ -156,7 +156,8 @@ def test_requests_start_in_order_and_cancelled_ones_free_their_places(backend: s
 
 
 def test_requests_that_call_their_own_application_do_not_wait_for_each_other(backend: str) -> None:
-    app, clients = FastAPI(), []
+    app = FastAPI()
+    clients: list[httpx.AsyncClient] = []
     all_have_places = threading.Barrier(THREADS)
 
     async def fetch_inner() -> None:
