@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from urllib.parse import urlsplit
 
 from tests.support.processes import eventually, free_port, suspend
 from tests.support.servers.programs import SERVERS, missing, program
@@ -121,6 +122,36 @@ def postgresql(folder: Path, port: int) -> Server:
     command = [*prefix, postgres, "-D", folder / "data", "-h", "127.0.0.1", "-p", str(port)]
     command += ["-F", "-k", ""]  # Disable fsync and Unix sockets.
     return Server(url, command, lambda: connect(url).close(), folder, signal.SIGINT)
+
+
+@contextmanager
+def running_pgbouncer(database: str, *settings: str) -> Iterator[Server]:
+    """Run PgBouncer in transaction mode, in front of the PostgreSQL server with this URL.
+
+    Args:
+        settings: More lines for its configuration, such as `default_pool_size = 1`.
+    """
+    from psycopg import connect
+
+    with TemporaryDirectory(prefix="microos-pgbouncer-") as name:
+        folder, port, direct = Path(name), free_port(), urlsplit(database)
+        (folder / "users").write_text(f'"{direct.username}" "{direct.password}"\n')
+        lines = [
+            *("[databases]", f"* = host={direct.hostname} port={direct.port}", "[pgbouncer]"),
+            *("listen_addr = 127.0.0.1", f"listen_port = {port}", "unix_socket_dir ="),
+            *("auth_type = scram-sha-256", f"auth_file = {folder}/users"),
+            *("pool_mode = transaction", *settings),
+        ]
+        (folder / "pgbouncer.ini").write_text("\n".join([*lines, ""]))
+        prefix = UNPRIVILEGED.split() if os.geteuid() == 0 else []
+        command: list[str | Path] = [*prefix, program("pgbouncer"), folder / "pgbouncer.ini"]
+        url = database.replace(f":{direct.port}/", f":{port}/")
+        server = Server(url, command, lambda: connect(url).close(), folder, signal.SIGKILL)
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()
 
 
 def mariadb(folder: Path, port: int) -> Server:
