@@ -381,6 +381,8 @@ An event that exceeds this limit is committed in an entry of its own.
 
 EVENTS_PER_CHUNK = 32_768
 EVENT_CHUNKS_MAX = 4096
+"""The number of chunks in the event log. Each has about 1 MiB, which limits the retention size."""
+
 EVENT_IDS_MAX = 1_000_000
 """The maximum number of explicit event IDs in the ten-minute deduplication window.
 

@@ -1,12 +1,12 @@
 """Monitors the external engines, such as Redis and Kafka, that a node's settings name.
 
-    first ping ─ fails ─▶ `open` raises, naming the setting
+    first ping ─ the URL or the credentials are wrong ─▶ `open` raises, naming the setting
          └─▶ a ping every 2 s ─▶ log events, and the `engine_down` finding
 
 The monitor only reports. Operations never consult it, so they resume as soon as the engine does.
 
-A member that restarts with a Raft log starts even if an engine is unreachable. Otherwise, a
-deployment during a Redis outage would also take down locks and config.
+An unreachable engine never keeps a node from starting. Web servers replace their workers all the
+time, so the outage of a page cache would otherwise take down the whole site, and its tasks too.
 """
 
 from __future__ import annotations
@@ -31,10 +31,8 @@ PING_INTERVAL = 2.0
 PING_TIMEOUT = 15.0
 """Seconds after which an engine is reported as down, although its ping hasn't returned."""
 
-STARTUP_TIMEOUT = 3.0
-"""Seconds for which `open` retries an unreachable engine, which may be starting too."""
-
-STARTUP_RETRY_DELAY = 0.25
+STARTUP_TIMEOUT = 5.0
+"""Seconds after which a node starts although the first pings haven't returned."""
 
 
 @dataclass
@@ -54,7 +52,6 @@ class EngineMonitor:
 
     def __init__(self, local: LocalNode, tasks: NodeTasks, telemetry: NodeTelemetry) -> None:
         self._clock = local.runtime.clock
-        self._is_restarted_member = local.recovered_log is not None
         self._tasks = tasks
         self._telemetry = telemetry
         self._engines: list[_Engine] = []
@@ -75,31 +72,27 @@ class EngineMonitor:
         self._tasks.on_start(partial(self._watch, engine))
 
     async def verify(self) -> None:
-        """Ping every engine before the node joins its cluster.
+        """Ping every engine before the node joins its cluster, and record those that are down.
 
         Raises:
             SettingsError: If an engine rejects the credentials or is unsuitable.
-            UnavailableError: If an engine can't be reached.
         """
-        deadline = self._clock.now() + STARTUP_TIMEOUT
-        for engine in self._engines:
-            await self._verify_engine(engine, deadline)
+        silence = UnavailableError(f"no response within {STARTUP_TIMEOUT:g} s")
+        errors: list[MicroosError | None] = [silence] * len(self._engines)
 
-    async def _verify_engine(self, engine: _Engine, deadline: float) -> None:
-        while True:
-            error = await self._ping(engine)
+        async def ping(index: int) -> None:
+            errors[index] = await self._ping(self._engines[index])
+
+        if self._engines:
+            with self._clock.timeout_at(self._clock.now() + STARTUP_TIMEOUT):
+                async with trio.open_nursery() as nursery:
+                    for index in range(len(errors)):
+                        nursery.start_soon(ping, index)
+
+        for engine, error in zip(self._engines, errors, strict=True):
             if isinstance(error, SettingsError):
                 raise SettingsError([f"{engine.setting}: {_describe(engine, error)}"]) from None
-            # A restarted member starts anyway, because locks and config may need its vote.
-            if error is None or self._is_restarted_member:
-                self._record(engine, error)
-                return
-            if self._clock.now() >= deadline:
-                raise UnavailableError(
-                    f"{engine.setting}: cannot use {engine.url}: {_describe(engine, error)}; start "
-                    "the server, or correct the setting"
-                ) from None
-            await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_DELAY)
+            self._record(engine, error)
 
     def report(self) -> Iterator[tuple[str, str, str, float]]:
         """Yield each engine's setting, URL, current problem, and that problem's age in seconds."""
@@ -154,6 +147,14 @@ class EngineMonitor:
                 setting=engine.setting,
                 url=engine.url,
             )
+
+
+def engine_kind(url: str) -> str:
+    """Return the protocol that a URL names, regardless of TLS and of other names for it."""
+    scheme = url.partition(":")[0]
+    if scheme.startswith("postgres"):
+        return "postgresql"
+    return "redis" if scheme.startswith(("redis", "valkey")) else scheme.removesuffix("s")
 
 
 def _describe(engine: _Engine, error: MicroosError) -> str:

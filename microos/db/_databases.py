@@ -247,8 +247,6 @@ class Databases(Handle):
             ConflictError: If another node serves a different database under this name.
             RejectedError: If the database rejects the credentials or the database name, its
                 certificate isn't trusted, or its file has an invalid format.
-            UnavailableError: If a database that the cluster has never used stays unreachable or
-                read-only for three seconds.
             ValueError: If an argument is invalid, or this node already serves `name`.
             ImportError: If the driver isn't installed. The message names the extra to install.
         """
@@ -333,8 +331,6 @@ class Databases(Handle):
         Raises:
             RejectedError: If the table doesn't exist, the database rejects the credentials, or its
                 certificate isn't trusted.
-            UnavailableError: If the database stays unreachable or read-only for three seconds,
-                unless this node is a restarting member.
             UnauthorizedError: If the policy denies this node `lock.write/SERVICE.outbox-*`.
             ValueError: If the URL is invalid, or names an in-memory database.
             ImportError: If the driver isn't installed. The message names the extra to install.

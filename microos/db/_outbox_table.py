@@ -7,6 +7,7 @@ them (`db/_session_outbox.py`), and the relay (`db/_outbox.py`) uses connections
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar
@@ -16,7 +17,6 @@ import trio
 from microos._base import limits
 from microos._base.callbacks import in_context
 from microos._base.hashing import xxh3
-from microos._kernel.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._kernel.execution.portal.activity import activity_context
 from microos._kernel.kernel import Kernel
 from microos.db._application import ApplicationFinder
@@ -101,8 +101,6 @@ class ApplicationOutbox:
             raise TypeError(f"table must come from outbox_table, got {type(table).__name__}")
 
         self._kernel = kernel
-        self._is_restarted_member = kernel.local.recovered_log is not None
-        """Whether this node has held the Raft log before, and so may be needed for a quorum."""
         self._clock = kernel.runtime.clock
         self._table = table
         self.table_name = table.fullname
@@ -159,20 +157,10 @@ class ApplicationOutbox:
                 await self._clock.sleep_until(self._clock.now() + 5 * POLL_INTERVAL)
 
     async def verify(self) -> None:
-        """Raise unless the table exists, and its rows can be read and deleted.
-
-        A restarting member tolerates an outage, because the cluster may need it for a quorum.
-        """
-        deadline = self._clock.now() + STARTUP_TIMEOUT
-        while True:
-            try:
-                return await self._run(self._check_access, is_check=True)
-            except UnavailableError:
-                if self._is_restarted_member:
-                    return  # The engine monitor reports the problem, and the relay waits for it.
-                if self._clock.now() >= deadline:
-                    raise
-            await self._clock.sleep_until(self._clock.now() + STARTUP_RETRY_DELAY)
+        """Raise if the database responds, but the table's rows can't be read and deleted."""
+        # The engine monitor reports an outage, and the relay waits for its end.
+        with suppress(UnavailableError):
+            await self._run(self._check_access, is_check=True)
 
     def _check_access(self) -> None:
         """Run a query and a deletion that match no rows."""

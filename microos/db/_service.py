@@ -27,7 +27,6 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 
 from microos._base.security.access import ADMIN_READ, actor
-from microos._kernel.engines import STARTUP_RETRY_DELAY, STARTUP_TIMEOUT
 from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import QueueStatistics
 from microos.config._config import Config
@@ -141,8 +140,6 @@ class ServedDatabase:
 
         An outage doesn't undo the verification. Only a different ID does.
         """
-        self._has_responded = False
-        """Whether the database has ever reported its ID, even one that was then rejected."""
         self._has_used_outbox = False
         """Whether this node has written an event to the outbox, and has announced that."""
 
@@ -234,38 +231,19 @@ class ServedDatabase:
     async def start(self) -> None:
         """Connect for the first time. Problems that may resolve themselves are left to `check`.
 
-        A wrong address looks like an outage, which is therefore only tolerated if the cluster has
-        used the database before, or may need this member for a quorum.
-
         Raises:
-            RejectedError, UnavailableError, ValueError, ImportError: See `Databases.serve`.
+            RejectedError, ValueError, ImportError: See `Databases.serve`.
         """
-        clock = self._kernel.runtime.clock
-        deadline = clock.now() + STARTUP_TIMEOUT
-        while True:
-            try:
-                await self.connect()
-            except ConflictError as error:
-                if error.reason != REPLACED_REASON:
-                    raise
-                return  # Keep running, so that the operator can run `microos db deregister`.
-            except RejectedError:
-                raise  # The URL is at fault, so waiting would not help.
-            except MicroosError:
-                if not self._must_respond_at_startup():
-                    return  # The health check keeps trying.
-                if clock.now() >= deadline:
-                    raise
-                await clock.sleep_until(clock.now() + STARTUP_RETRY_DELAY)
-            else:
-                return
-
-    def _must_respond_at_startup(self) -> bool:
-        """Return whether a failure to connect should keep this node from starting."""
-        is_unreachable = self._database is not None and not self._has_responded
-        is_registered = self.name in self._assignments.current
-        is_restarted_member = self._kernel.local.recovered_log is not None
-        return is_unreachable and not is_registered and not is_restarted_member
+        try:
+            await self.connect()
+        except ConflictError as error:
+            # Keep running if it was replaced, so that the operator can run `microos db deregister`.
+            if error.reason != REPLACED_REASON:
+                raise
+        except RejectedError:
+            raise  # The URL is at fault, so waiting would not help.
+        except MicroosError:
+            pass  # The health check reports the outage, and keeps trying.
 
     async def connect(self) -> Database:
         """Connect to the database, and verify that its ID matches the one registered for this name.
@@ -278,7 +256,6 @@ class ServedDatabase:
             database = await self._open()
             proposed = self._kernel.runtime.entropy(16).hex()
             id = await self._maintain(database, partial(self._identify, proposed))
-            self._has_responded = True
             await self._claim(id, is_persistent=database.backend.blocks)
         except MicroosError as error:
             # Once the database has been verified, only a different ID blocks access to it. After an

@@ -128,6 +128,7 @@ MISCONFIGURED_TEXT = (
     r"authentication failed|no password supplied|pg_hba\.conf"
     r"|FATAL: (?:(?!FATAL).){0,300}(does not exist|permi)"  # The lookahead prevents rescanning.
     r"|root certificate file|but SSL was required|SSL is required but"
+    r"|unable to open database file"  # SQLite has no server that could come back.
 )
 """The same, where there is no code to tell. libpq doesn't report the SQLSTATE of a failed login."""
 

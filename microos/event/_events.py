@@ -25,7 +25,7 @@ from microos.event._groups.commands import DeleteGroup, FailingAction
 from microos.event._groups.info import GroupInfo
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
-from microos.event._log.state_machine import Retention, SetRetention
+from microos.event._log.state_machine import RETENTION_BYTES_MAX, Retention, SetRetention
 from microos.event._parts import EventParts
 from microos.event._reader import PageIterator
 from microos.event._record import (
@@ -447,8 +447,8 @@ class Events(Handle):
 
         Args:
             seconds: How long events are retained, at least 1. A new cluster uses 24 hours.
-            size: The size in bytes above which the oldest events are removed, at least 1. A new
-                cluster uses 1 GiB.
+            size: The size in bytes above which the oldest events are removed, from 1 byte to
+                4 GiB. A new cluster uses 1 GiB.
             quotas: A mapping from topic names to size limits in bytes. A topic that reaches its
                 quota rejects new events. Pass 0 to remove a topic's quota.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
@@ -498,6 +498,12 @@ def _retention_command(
         require_seconds("seconds", seconds)
     if size is not None:
         require_count("size", size)
+        if size > RETENTION_BYTES_MAX:
+            raise ValueError(
+                f"retention: the event log holds at most {RETENTION_BYTES_MAX >> 30} GiB "
+                f"({RETENTION_BYTES_MAX} bytes), but `size` is {size}; to keep more, move events "
+                "to Kafka with the setting event.backend"
+            )
     for value in (seconds, size):
         # Other systems treat 0 as unlimited, but here it would remove every event.
         if value is not None and not 1 <= value < too_large:

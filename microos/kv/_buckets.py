@@ -58,7 +58,7 @@ class Buckets:
     ) -> Bucket[Any]:
         """Return one of the application's buckets, wherever the settings put it. Thread-safe."""
         if self._engines is not None and self._engines.is_external(options.name):
-            return self._engines.bucket(options, durable, evict, near_cache)
+            return self._engines.bucket(options, self.durable, durable, evict, near_cache)
         return self._embedded_bucket(options, durable, evict, near_cache)
 
     def _embedded_bucket(
@@ -86,26 +86,34 @@ class Buckets:
         options = BucketOptions(name, type, ttl, "quorum", self.timeout)
         return self._ring_bucket(InternalBucket, options, evict=False)
 
-    def ends_of_move(
-        self, name: str, to_engine: bool, durable: bool
-    ) -> tuple[Bucket[Any], Bucket[Any]]:
-        """Return the source and the destination for moving an external bucket's keys."""
-        if self._engines is None or not self._engines.is_external(name):
+    def engine_of(self, name: str) -> str:
+        """Return the kind of engine that the settings put a bucket on, for moving its keys."""
+        engine_client = None if self._engines is None else self._engines.engine_client_of(name)
+        if engine_client is None:
             raise RejectedError(
                 f"node {self._kernel.name!r} has no external engine for bucket {name!r}; run the "
                 "command on a node whose kv.backend or kv.backends setting names one"
             )
+        return engine_client.kind
+
+    def ends_of_move(
+        self, name: str, to_engine: bool, durable: bool
+    ) -> tuple[Bucket[Any], Bucket[Any]]:
+        """Return the source and the destination for moving an external bucket's keys."""
+        assert self._engines is not None
         options = BucketOptions(name, Any, None, "quorum", self.timeout)
+        # A name that was once durable stays reserved, so its keys can't go into memory. Nor may
+        # they move to an engine that doesn't persist them.
         was_durable = name in self.durable.declared.names
-        if to_engine:
-            # The keys of a durable bucket may only move to an engine that persists them too.
-            source = self._embedded_bucket(options, durable=was_durable)
-            destination = self._engines.bucket(options, durable=was_durable)
+        embedded: Bucket[Any]
+        if was_durable or (durable and not to_engine):
+            embedded = DurableBucket(
+                options, self._kernel, self.driver, self.durable, is_for_move=True
+            )
         else:
-            # A name that was once durable stays reserved, so its keys can't go into memory.
-            destination = self._embedded_bucket(options, durable=was_durable or durable)
-            source = self._engines.bucket(options, durable=False)
-        return source, destination
+            embedded = self._embedded_bucket(options, durable=False)
+        external = self._engines.bucket(options, None, durable=was_durable and to_engine)
+        return (embedded, external) if to_engine else (external, embedded)
 
     async def names(self, wait: float, problems: list[str] | None = None) -> list[str]:
         """Return the names of the non-empty buckets, as described in `Kv.buckets`."""

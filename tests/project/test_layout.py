@@ -126,7 +126,7 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
                 "microos._kernel.net.tls",
                 "microos.db._cassandra",
                 "microos.db._elasticsearch",
-                "microos.kv._engines.redis",
+                "microos.kv._engines.redis_connections",
             },
         ),
         ("cryptography.x509", {"microos._kernel.net.certificates"}),

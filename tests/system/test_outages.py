@@ -411,8 +411,6 @@ def test_an_outage_or_a_failover_is_never_a_rejection(
     caplog.set_level("INFO")
     monkeypatch.setattr("microos.db._service.CHECK_INTERVAL", 0.2)
     monkeypatch.setattr("microos._kernel.engines.PING_INTERVAL", 0.2)
-    for module in ("microos._kernel.engines", "microos.db._service"):
-        monkeypatch.setattr(f"{module}.STARTUP_TIMEOUT", PATIENCE)
     with contextmanager(SETUPS[name])(name, request) as (url, faults), opened(url) as store:
         # Creating a table or a topic takes longer than `TIMEOUT`, and may need several attempts.
         processes.persistently(

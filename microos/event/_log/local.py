@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from math import inf
 
 import trio
 
@@ -66,6 +67,9 @@ CHUNK_CACHE_SIZE = 8
 """The maximum number of decoded chunks that are cached for readers."""
 
 _decode_request: Decoder[ReadEventsRequest] = Decoder(ReadEventsRequest)
+
+EARLY_REMOVAL_REPORT_INTERVAL = 600.0
+"""Seconds between warnings that the log holds less than its retention policy asks for."""
 
 
 def disk_reserve(size: float) -> float:
@@ -130,6 +134,7 @@ class EventLog:
         """Ensures that expired chunks are loaded one at a time, to bound memory use."""
         self._has_old_files = False
         """Whether the files of expired chunks may still be on disk."""
+        self._may_report_early_removal_at = -inf
         self._has_old_entries = False
         """Whether the Raft log's files may still hold expired events."""
         self._may_erase_at = self._clock.now()
@@ -158,6 +163,8 @@ class EventLog:
                 # Take the chunk before it is evicted, because there may be no file to load.
                 chunk = self.state_machine.chunk_in_memory(event.closed)
                 self._kernel.tasks.spawn(partial(self._run_expiry_callbacks, chunk or event.closed))
+                if event.is_early:
+                    self._report_early_removal()
             self.state_machine.evict(event.closed.file)
             self._loaded.pop(event.closed.file, None)
             self._has_old_files = True
@@ -167,6 +174,17 @@ class EventLog:
         self._timer.applied()
         self._changed.set()
         self._changed = trio.Event()
+
+    def _report_early_removal(self) -> None:
+        """Warn that the size can't be honored, as 0.6 accepted any and topics fill chunks too."""
+        if self._clock.now() >= self._may_report_early_removal_at:
+            self._may_report_early_removal_at = self._clock.now() + EARLY_REMOVAL_REPORT_INTERVAL
+            log_event(
+                self._kernel.telemetry.emit,
+                "warning",
+                "event.removed_early",
+                advice="use fewer topics, lower the retention size, or move events to Kafka",
+            )
 
     async def _run_expiry_callbacks(self, removed: ClosedChunk | EventChunk) -> None:
         async with self._expiry_lock:

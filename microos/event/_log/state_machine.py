@@ -41,6 +41,8 @@ NUMBER = 3
 CHUNK_BYTES = 1 * limits.MIB
 """A chunk is closed once it reaches this size."""
 
+RETENTION_BYTES_MAX = limits.EVENT_CHUNKS_MAX * CHUNK_BYTES
+
 CHUNK_TOPICS = 256
 """The maximum number of topics per chunk, since a chunk's descriptor lists all of its topics."""
 
@@ -201,6 +203,8 @@ class ChunkRemoved(msgspec.Struct, frozen=True):
 
     closed: ClosedChunk
     is_too_old: bool = False
+    is_early: bool = False
+    """Whether the policy would have kept it, but the log has too many chunks."""
 
 
 class RetentionApplied(msgspec.Struct, frozen=True):
@@ -540,15 +544,15 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
 
     def _remove_old(self, stamp: CommandStamp, events: list[object]) -> None:
         oldest = self._cutoff(stamp, self.retention.seconds * SECOND)
-        while self.closed and (
-            self.closed[0].time < oldest
-            or self._size + self.open.size > self.retention.size
-            or len(self.closed) > limits.EVENT_CHUNKS_MAX
-        ):
+        while self.closed:
+            is_too_old = self.closed[0].time < oldest
+            is_due = is_too_old or self._size + self.open.size > self.retention.size
+            if not is_due and len(self.closed) <= limits.EVENT_CHUNKS_MAX:
+                break
             closed = self.closed.popleft()
             self.expired = closed.last
             self._deduct(closed)
-            events.append(ChunkRemoved(closed, is_too_old=closed.time < oldest))
+            events.append(ChunkRemoved(closed, is_too_old, is_early=not is_due))
 
     def discard(self, firsts: Container[int]) -> list[ClosedChunk]:
         """Remove and return the closed chunks that start at these positions. Cost: O(chunks)."""

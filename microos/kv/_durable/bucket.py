@@ -21,13 +21,14 @@ from microos.errors import (
 from microos.kv._bucket import Bucket, BucketOptions, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
 from microos.kv._durable.state_machine import (
+    CLUSTER,
     DurableConflict,
     DurableCounted,
     DurableIncrement,
     DurableWrite,
     DurableWritten,
 )
-from microos.kv._durable.store import BeginUpdateTurn, DurableStore
+from microos.kv._durable.store import BeginUpdateTurn, DurableStore, unmoved_error
 from microos.kv._iterators import watched_state
 from microos.kv._memory.driver import StoreDriver
 from microos.ring.conditional_write import conflict
@@ -54,12 +55,19 @@ class DurableBucket(Bucket[T]):
     """A bucket stored in the Raft log. It is always linearizable and ignores `consistency`."""
 
     def __init__(
-        self, options: BucketOptions, kernel: Kernel, driver: StoreDriver, store: DurableStore
+        self,
+        options: BucketOptions,
+        kernel: Kernel,
+        driver: StoreDriver,
+        store: DurableStore,
+        *,
+        is_for_move: bool = False,
     ) -> None:
         super().__init__(options, kernel.log.large_writes, kernel.runtime.clock)
         self._kernel = kernel
         self._driver = driver
         self._store = store
+        self._is_for_move = is_for_move
         self._prefix = name_of(self.name, b"")
 
     def _span(self, operation: str) -> Any:
@@ -83,9 +91,12 @@ class DurableBucket(Bucket[T]):
         if reads:
             require_access(self._kernel.access, "kv.read", self.name)
 
-        if self.name not in store.declared.names:  # The local state may be stale.
-            await self._kernel.log.barrier(timeout=deadline - self._clock.now())
-        is_declared = self.name in store.declared.names
+        location = store.declared.location_of(self.name)
+        if location is None or (location != CLUSTER and not self._is_for_move):
+            location = await store.current_location(self.name, deadline)  # Ours may be stale.
+        is_declared = location is not None
+        if location not in (None, CLUSTER) and not self._is_for_move:
+            raise unmoved_error(self.name, location, expected=CLUSTER)
         if writes or not is_declared:
             await store.require_data_dir(self.name, deadline)
         if not is_declared:

@@ -418,10 +418,24 @@ def _cost(name: bytes, entry: bytes | None) -> int:
     return 0 if entry is None else cost_of(name, entry)
 
 
+_Location = Annotated[str, msgspec.Meta(max_length=32)]
+"""Where a bucket's keys are: `CLUSTER`, a kind of engine, or both, as in `cluster and redis`."""
+
+CLUSTER = "cluster"
+
+EXTERNAL_MAX = limits.KV_DURABLE_BUCKETS_MAX // 2
+"""How many locations outside the cluster are recorded. We never learn that such a bucket is no
+longer used, so their names would otherwise leave no room for the cluster's own buckets.
+"""
+
+
 class DeclareDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Reserve a bucket name for durable use."""
+    """Reserve a bucket name for durable use, and record where its keys are."""
 
     bucket: _Bucket
+    location: _Location = CLUSTER
+    replaces: _Location | None = None
+    """A name that is already reserved keeps its location, unless it is this one."""
 
 
 class ReleaseDurableBuckets(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -437,8 +451,17 @@ class DurableBucketsReleased(msgspec.Struct, frozen=True):
 NamesCommand = DeclareDurableBucket | ReleaseDurableBuckets
 
 
-class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, list[str]]):
-    """The names of the durable buckets."""
+_NamesState = list[str | tuple[str, str]]
+"""Each name, with its location unless that is the cluster."""
+
+
+class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState]):
+    """The names of the durable buckets, and where their keys are.
+
+    A node's settings say where it looks for a bucket, but not where the keys were written. After a
+    change of `kv.backend`, a shop would find its stock empty and sell it a second time. So a
+    durable bucket is only used at its recorded location, which `microos kv move` changes.
+    """
 
     number = NAMES_STATE_MACHINE
     name = "names of durable buckets"
@@ -446,6 +469,16 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, list[str]]):
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
         """The reserved names. The set is replaced, never mutated, so reading it is thread-safe."""
+        self.external: dict[str, str] = {}
+        """The location of each of those buckets whose keys aren't all in the cluster."""
+
+    def location_of(self, bucket: str) -> str | None:
+        """Return where a bucket's keys are, or None if its name isn't reserved. Thread-safe."""
+        return self.external.get(bucket, CLUSTER) if bucket in self.names else None
+
+    def can_record(self, bucket: str) -> bool:
+        """Return whether there is room for the location of an external bucket. Thread-safe."""
+        return bucket in self.names or len(self.external) < EXTERNAL_MAX
 
     def execute(
         self,
@@ -456,7 +489,7 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, list[str]]):
     ) -> DurableWritten:
         written = DurableWritten(pack_position(stamp.epoch, stamp.index))
         if isinstance(command, ReleaseDurableBuckets):
-            self.names = self.names.difference(command.buckets)
+            self.names -= {name for name in command.buckets if name not in self.external}
             events.append(DurableBucketsReleased())
             return written
 
@@ -467,14 +500,22 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, list[str]]):
                 "existing bucket",
                 reason="count",
             )
+        if self.location_of(command.bucket) in (None, command.replaces):
+            if command.location == CLUSTER:
+                self.external.pop(command.bucket, None)
+            else:
+                self.external[command.bucket] = command.location
         self.names |= {command.bucket}
         return written
 
-    def dump(self) -> list[str]:
-        return sorted(self.names)
+    def dump(self) -> _NamesState:
+        external = self.external
+        return [(name, external[name]) if name in external else name for name in sorted(self.names)]
 
-    def load(self, state: list[str]) -> None:
-        self.names = frozenset(state)
+    def load(self, state: _NamesState) -> None:
+        self.external = dict(each for each in state if not isinstance(each, str))
+        self.names = frozenset(each if isinstance(each, str) else each[0] for each in state)
 
     def check(self) -> None:
+        assert self.external.keys() <= self.names
         assert len(self.names) <= limits.KV_DURABLE_BUCKETS_MAX

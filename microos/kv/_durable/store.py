@@ -45,9 +45,11 @@ from microos.errors import (
     NoQuorumError,
     RejectedError,
     UnavailableError,
+    UncertainError,
 )
 from microos.kv._durable.expiry import DurableExpiry
 from microos.kv._durable.state_machine import (
+    CLUSTER,
     DeclareDurableBucket,
     DurableConflict,
     DurableCounted,
@@ -330,15 +332,47 @@ class DurableStore:
                 )
             await in_node(self._clock.sleep_until(retry_at))
 
-    async def declare(self, bucket: str, deadline: float) -> None:
-        """Reserve a bucket name for durable use. Raises the same errors as `submit`."""
+    async def declare(
+        self, bucket: str, deadline: float, location: str = CLUSTER, replaces: str | None = None
+    ) -> None:
+        """Commit a `DeclareDurableBucket`. Raises the same errors as `submit`."""
+        command = DeclareDurableBucket(bucket, location, replaces)
         try:
-            await self._change_names(DeclareDurableBucket(bucket), deadline)
+            await self._change_names(command, deadline)
         except LimitError as error:
             if error.reason != "count":
                 raise
             await self._release_empty_buckets(deadline)
-            await self._change_names(DeclareDurableBucket(bucket), deadline)
+            await self._change_names(command, deadline)
+
+    async def current_location(self, bucket: str, deadline: float) -> str | None:
+        """Like `DurableNames.location_of`, but never stale."""
+        await self._kernel.log.wait_joined(deadline)
+        await self._kernel.log.barrier(timeout=deadline - self._clock.now())
+        return self.declared.location_of(bucket)
+
+    async def relocate(self, bucket: str, location: str, wait: float) -> None:
+        """Record a new location for a bucket, if it is durable."""
+        deadline = self._clock.now() + wait
+        previous = self.declared.location_of(bucket)
+        if previous not in (None, location):
+            await self.declare(bucket, deadline, location, replaces=previous)
+            await self.current_location(bucket, deadline)  # Update our own copy.
+
+    async def require_on_engine(self, bucket: str, engine: str, deadline: float) -> None:
+        """Raise `UnavailableError` unless a bucket's keys, if it has any, are on this engine."""
+        location = await self.current_location(bucket, deadline)
+        is_empty = location is None or (
+            location == CLUSTER and bucket not in (await self.usage(deadline)).buckets
+        )
+        if is_empty:
+            try:
+                await self.declare(bucket, deadline, engine, replaces=location)
+            except UncertainError as error:  # The caller's own operation hasn't begun.
+                raise NoQuorumError(f"nothing was written: {error}") from error
+            location = await self.current_location(bucket, deadline)
+        if location not in (None, engine):
+            raise unmoved_error(bucket, location, expected=engine)
 
     async def _change_names(self, command: NamesCommand, deadline: float) -> None:
         await self._kernel.log.execute(DurableNames, command, timeout=deadline - self._clock.now())
@@ -349,9 +383,9 @@ class DurableStore:
         A name keeps a process that forgets `durable=True` from storing keys in memory, so it stays
         reserved until its place is needed. A bucket that is still in use gets its name back with
         its next write. One that has moved to an engine is only empty here, and needs its name in
-        order to be durable again when it moves back.
+        order to be durable again when it moves back. Our settings tell if 0.6 has moved it.
         """
-        reserved = self.declared.names
+        reserved = self.declared.names.difference(self.declared.external)
         unused = reserved.difference((await self.usage(deadline)).buckets)
         empty = [name for name in sorted(unused) if not self._is_external(name)]
         if released := tuple(empty[: limits.KV_BULK_KEYS]):
@@ -385,7 +419,7 @@ class DurableStore:
     def is_writable(self, bucket: str) -> bool:
         """Return whether a write to a bucket needs no preparation. Thread-safe."""
         log = self._kernel.log
-        if not log.is_ready or bucket not in self.declared.names:
+        if not log.is_ready or self.declared.location_of(bucket) != CLUSTER:
             return False
         return not self._settings.require_data_dir or log.has_durable_majority()
 
@@ -621,6 +655,27 @@ class DurableStore:
                 yield MetricFamily(
                     f"microos_kv_durable_{name}", "gauge", help, (), [Sample((), value)]
                 )
+
+
+def unmoved_error(bucket: str, location: str, expected: str) -> UnavailableError:
+    """Return the error for a bucket whose keys aren't where this node's settings look for them."""
+    move = f"microos kv move {bucket}"
+    if location == CLUSTER:
+        problem = f"its keys are still in the cluster, not on {expected}"
+        remedy = f"run `{move} engine`"
+    elif location.startswith(CLUSTER):
+        problem = f"a move has left its keys in both the {location}"
+        remedy = f"let it finish, or run `{move} engine` or `{move} cluster` again"
+    else:
+        problem = f"its keys are on {location}, where this node's settings don't put it"
+        remedy = (
+            f"correct kv.backend or kv.backends, or run `{move} cluster` on a node that uses "
+            f"{location} for it"
+        )
+    return UnavailableError(
+        f"bucket {bucket!r} is durable, and {problem}; {remedy}. If those keys are outdated or "
+        f"lost, run `{move} {'cluster' if expected == CLUSTER else 'engine'} --discard`"
+    )
 
 
 def _no_data_dir_error(bucket: str, voters: list[str]) -> RejectedError:

@@ -59,6 +59,15 @@ class BucketBackend(Protocol):
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
         """Run independent operations in any order, and return their results in the given order."""
 
+    def execute_now(self, operation: BackendOperation, timeout: float) -> BackendResult:
+        """Run one operation for a caller who waits in this thread, for `timeout` seconds at most.
+
+        Raises:
+            BlockingIOError: If that isn't possible. The operation is then left to `execute`.
+            TimeoutError: If the server didn't respond in time.
+        """
+        raise BlockingIOError
+
     def scan(self, prefix: bytes) -> Iterator[Sequence[bytes]]:
         """Yield batches of the names that start with `prefix`, unordered and with duplicates."""
 

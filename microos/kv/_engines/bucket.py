@@ -25,7 +25,7 @@ from microos._base.backoff import Backoff
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.types import Version
 from microos._kernel.calls.data_path import DataPath
-from microos._kernel.execution.handle import Executor, in_caller, run_inline
+from microos._kernel.execution.handle import Executor, in_caller, in_node, run_inline
 from microos._kernel.kernel import Kernel
 from microos._kernel.large_writes import LargeWriteQueue
 from microos.errors import (
@@ -35,6 +35,8 @@ from microos.errors import (
 )
 from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
+from microos.kv._durable.state_machine import DurableNames
+from microos.kv._durable.store import DurableStore
 from microos.kv._engines.backend import COUNTER_MAX, BackendResult
 from microos.kv._engines.client import (
     EngineClient,
@@ -117,8 +119,14 @@ class BucketEngines:
         return self.engine_client_of(bucket) is not None
 
     def bucket(
-        self, options: BucketOptions, durable: bool, evict: bool = False, near_cache: bool = False
+        self,
+        options: BucketOptions,
+        store: DurableStore | None,
+        durable: bool,
+        evict: bool = False,
+        near_cache: bool = False,
     ) -> Bucket[Any]:
+        """Return an external bucket. Only a move passes no `store` to check its location with."""
         engine_client = self.engine_client_of(options.name)
         assert engine_client is not None
         if near_cache and not self._has_reported_near_cache:
@@ -128,7 +136,7 @@ class BucketEngines:
                 "the server; to cache it, keep the bucket in the cluster with kv.backends",
                 options.name,
             )
-        return EngineBucket(options, self, engine_client, durable=durable, evict=evict)
+        return EngineBucket(options, self, engine_client, store, durable=durable, evict=evict)
 
     async def find_buckets(self, wait: float, problems: list[str] | None = None) -> list[str]:
         """Return the names of the non-empty external buckets that the current actor may read.
@@ -178,6 +186,7 @@ class EngineBucket(Bucket[T]):
         options: BucketOptions,
         engines: BucketEngines,
         engine_client: EngineClient,
+        store: DurableStore | None,
         *,
         durable: bool,
         evict: bool,
@@ -186,6 +195,7 @@ class EngineBucket(Bucket[T]):
         self._kernel = engines.kernel
         self._driver = engines.driver
         self._engine_client = engine_client
+        self._store = store
         self._is_durable = durable
         self._is_evictable = evict
 
@@ -209,10 +219,22 @@ class EngineBucket(Bucket[T]):
         self, path: DataPath | None, operation: str, request: EngineRequest, wait: float
     ) -> list[Any]:
         with self._span(operation):
+            if self._store is not None and self._may_be_elsewhere(self._store.declared):
+                deadline = self._clock.now() + wait
+                engine = self._engine_client.kind
+                await in_node(self._store.require_on_engine(self.name, engine, deadline))
+                wait = max(0.0, deadline - self._clock.now())
             results = await self._engine_client.run(path, request, wait)
             if operation in ("put_many", "delete_many"):
                 return results  # These report each key's error separately.
             return _checked(results)
+
+    def _may_be_elsewhere(self, declared: DurableNames) -> bool:
+        """Return whether we have to ask the cluster where the keys are. Thread-safe."""
+        location = declared.location_of(self.name)
+        if location is None:  # A cache must not depend on the cluster's quorum.
+            return self._is_durable and declared.can_record(self.name)
+        return location != self._engine_client.kind
 
     def _write_request(
         self,

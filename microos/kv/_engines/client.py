@@ -6,7 +6,8 @@
 
 The client libraries block, and one implementation has to serve asyncio, trio and threads, so a few
 worker threads do all the I/O. A worker takes everything that is queued, which under load amortizes
-both the thread switch and the round trip over dozens of operations.
+both the thread switch and the round trip over dozens of operations. A caller that blocks has
+nothing to amortize them over, so it makes the round trip itself if the backend allows that.
 
 A version is the Unix time in microseconds followed by 64 random bits. Versions are therefore never
 reused, even after a key has been deleted or the engine has lost its data.
@@ -22,15 +23,19 @@ from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
 from random import Random
-from typing import Any
+from typing import Any, TypeGuard
 from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.engine_errors import connection_error
 from microos._base.extras import missing_extra
+from microos._base.urls import redact_urls
 from microos._kernel.calls.data_path import DataPath
+from microos._kernel.engines import engine_kind
+from microos._kernel.execution.blocking_scheduler import BlockingScheduler
 from microos._kernel.execution.scheduler import Scheduler, Waiter
 from microos._kernel.kernel import Kernel
 from microos.errors import (
@@ -94,6 +99,10 @@ class EngineScan(_BucketRequest, frozen=True):
     after: bytes
 
 
+class _Ping(_BucketRequest, frozen=True):
+    """Has the backend find out about its server, and returns nothing."""
+
+
 EngineRequest = EngineRead | EngineWrite | EngineScan
 
 
@@ -131,12 +140,14 @@ class EngineClient:
     def __init__(self, kernel: Kernel, setting: str, url: str) -> None:
         self._kernel = kernel
         self._setting = setting
+        self.kind = engine_kind(url)
         self.backend = open_bucket_backend(setting, url, kernel.settings)
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._scans: SimpleQueue[_Job | None] = SimpleQueue()
         self._listing: tuple[list[bytes], float] = ([], -inf)
         """The names of the buckets, and the time until which they may be reused."""
         self._is_closed = False
+        self._random = Random()  # Applications may give the global generator a fixed seed.
         kernel.tasks.on_start(self._run_workers)
 
     async def _run_workers(self) -> None:
@@ -159,6 +170,14 @@ class EngineClient:
         if self._is_closed:
             raise stopped_error()
 
+        if backend.volatility is None:
+            # The node started during an outage. We don't know yet whether the server is fit for
+            # this bucket, or even which server to use, and it may be back before the next ping.
+            clock = kernel.runtime.clock
+            deadline = clock.now() + wait
+            await self._submit(path, _Ping(request.bucket, request.is_durable), wait)
+            wait = max(0.0, deadline - clock.now())
+
         if request.is_durable:
             self._require_persistence(request.bucket)
         # If the URL accepts eviction, it does so for every bucket. Otherwise the bucket has to.
@@ -166,7 +185,23 @@ class EngineClient:
         if needs_evictable_bucket and isinstance(request, EngineWrite):
             self._require_evictable(request)
 
-        queue = self._scans if isinstance(request, EngineScan) else self._jobs
+        is_blocking = path is not None and isinstance(path.scheduler, BlockingScheduler)
+        if is_blocking and wait > 0 and _has_one_key(request):
+            (operation,) = _operations_of(request, self._random)
+            try:
+                return [backend.execute_now(operation, wait)]
+            except BlockingIOError:
+                pass  # Nothing has happened, so a worker takes over.
+            except TimeoutError:
+                raise self._timeout_error(request, wait, is_unsent=False) from None
+        return await self._submit(path, request, wait)
+
+    async def _submit(
+        self, path: DataPath | None, request: EngineRequest | _Ping, wait: float
+    ) -> list[BackendResult]:
+        """Queue a request for the workers, and wait for its results."""
+        kernel = self._kernel
+        queue = self._scans if isinstance(request, EngineScan | _Ping) else self._jobs
         if queue.qsize() >= limits.KV_ENGINE_QUEUE_MAX:
             raise OverloadedError(
                 f"too many operations are waiting for {self._setting}; reduce concurrency"
@@ -196,26 +231,19 @@ class EngineClient:
     def _expire(self, job: _Job, wait: float) -> None:
         if job.is_abandoned or job.waiter.is_settled:
             return
+        job.waiter.settle(self._timeout_error(job.request, wait, is_unsent=job.abandon()))
+
+    def _timeout_error(self, request: _BucketRequest, wait: float, is_unsent: bool) -> MicroosError:
         text = f"{self._setting} didn't respond within {wait:.3g} s"
-        if job.request.bucket:
-            text = f"bucket {job.request.bucket!r}: {text}"
-        is_unsent = job.abandon()
-        error: MicroosError
-        if is_unsent or not isinstance(job.request, EngineWrite):
-            error = UnavailableError(f"{text}; check the server, or allow more time")
-        else:
-            error = UncertainError(f"{text}; the write may still be applied, so read the key")
-        job.waiter.settle(error)
+        if request.bucket:
+            text = f"bucket {request.bucket!r}: {text}"
+        if is_unsent or not isinstance(request, EngineWrite):
+            return UnavailableError(f"{text}; check the server, or allow more time")
+        return UncertainError(f"{text}; the write may still be applied, so read the key")
 
     def _require_persistence(self, bucket: str) -> None:
-        """Reject the use of a durable bucket, unless a ping has verified that its data is safe."""
-        volatility = self.backend.volatility
-        if volatility is None:
-            raise UnavailableError(
-                f"bucket {bucket!r}: {self._setting} hasn't been reachable since this node "
-                "started, so its persistence is unverified; check the server"
-            )
-        if volatility:
+        """Reject the use of a durable bucket if a ping has found that its data isn't safe."""
+        if volatility := self.backend.volatility:
             raise RejectedError(
                 f"bucket {bucket!r} is durable, but {self._setting} may lose its data: "
                 f"{volatility}. Keep the bucket in the cluster with kv.backends, or add "
@@ -240,7 +268,6 @@ class EngineClient:
 
     def _work(self) -> None:
         """Run the queued jobs in batches, until the queue yields None."""
-        random = Random()  # Applications may give the global generator a fixed seed.
         job = self._jobs.get()
         while job is not None:
             ends: list[tuple[_Job, int]] = []
@@ -249,7 +276,7 @@ class EngineClient:
             with suppress(Empty):
                 while job is not None:
                     if job.claim():  # Otherwise its caller has given up, and it mustn't be sent.
-                        operations += _operations_of(job.request, random)
+                        operations += _operations_of(job.request, self._random)
                         ends.append((job, len(operations)))
                     if len(operations) >= limits.KV_BULK_KEYS:
                         break
@@ -283,13 +310,24 @@ class EngineClient:
             try:
                 if not job.claim():
                     continue
-                outcome = self._scan(job) if job.request.bucket else self._list_buckets()
+                if isinstance(job.request, _Ping):
+                    outcome = self._ping_once()
+                else:
+                    outcome = self._scan(job) if job.request.bucket else self._list_buckets()
             except MicroosError as error:
                 outcome = error
             except Exception as error:
                 outcome = self._internal_error(error, is_read=True)
             job.post(partial(_settle, [(job, outcome)]))
         self.backend.close()
+
+    def _ping_once(self) -> list[bytes]:
+        try:
+            if self.backend.volatility is None:  # Another ping may have succeeded meanwhile.
+                self.backend.ping()
+        except (SettingsError, UnavailableError) as error:
+            raise connection_error(self._setting, redact_urls(str(error))) from None
+        return []
 
     def _scan(self, job: _Job) -> list[bytes]:
         """Return a page of keys. Engines list keys in no order, so each page takes a full pass."""
@@ -337,6 +375,12 @@ def _settle(outcomes: list[tuple[_Job, object]]) -> None:
     for job, outcome in outcomes:
         if not job.is_abandoned:
             job.waiter.settle(outcome)
+
+
+def _has_one_key(request: EngineRequest) -> TypeGuard[EngineRead | EngineWrite]:
+    if isinstance(request, EngineScan):
+        return False
+    return len(request.keys if isinstance(request, EngineRead) else request.values) == 1
 
 
 def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterator[BackendOperation]:

@@ -107,7 +107,7 @@ class MemcachedBackend(BucketBackend):
         self._timeout = timeout
         self._idle: deque[Any] = deque()
         self._item_max = limits.MIB
-        self.volatility = "memcached never writes to disk"
+        self.volatility: str | None = None
         self.evicts = False
 
     def ping(self) -> None:
@@ -121,6 +121,7 @@ class MemcachedBackend(BucketBackend):
             raise UnavailableError(str(error) or type(error).__name__) from None
         self._item_max = settings.get(b"item_size_max", self._item_max)
         self.evicts = settings.get(b"evictions") != b"off"
+        self.volatility = "memcached never writes to disk"
 
     @contextmanager
     def _connected(self) -> Iterator[Any]:

@@ -3,12 +3,15 @@
 Values are copied without being decoded, along with their remaining TTLs. A key is deleted from the
 source only after the destination has acknowledged it, and only if it hasn't changed meanwhile, so
 an interrupted move loses nothing and can be repeated.
+
+A durable bucket only answers at its recorded location (`DurableNames`). From the first deletion
+until the source is empty, that is neither end, because each has only some of the keys.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -17,8 +20,10 @@ import trio
 
 from microos._base.exceptions import MultiStepChange
 from microos._base.types import Version
-from microos.errors import ConflictError, MicroosError, UncertainError
+from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import Bucket
+from microos.kv._buckets import Buckets
+from microos.kv._durable.state_machine import CLUSTER
 from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
 from microos.ring.scan import ScanPage
 
@@ -27,12 +32,69 @@ CONCURRENCY = 32
 BATCH_SIZE = 1000
 
 
+async def move_bucket(
+    buckets: Buckets, name: str, to_engine: bool, *, durable: bool, overwrite: bool, wait: float
+) -> AsyncGenerator[Counter[str], None]:
+    """Move a bucket's keys, and yield `BucketMove.outcomes` after each batch."""
+    store = buckets.durable
+    engine = buckets.engine_of(name)
+    both = f"{CLUSTER} and {engine}"
+    location = await store.current_location(name, buckets.driver.deadline_after(wait))
+    if location is not None and location not in (CLUSTER, engine, both):
+        raise RejectedError(
+            f"the keys of bucket {name!r} are on {location.removeprefix(f'{CLUSTER} and ')}, not "
+            f"on {engine}; first move them to the cluster, on a node that still has that setting"
+        )
+
+    source, destination = buckets.ends_of_move(name, to_engine, durable)
+    record_both = partial(store.relocate, name, both, wait)
+    move = BucketMove(
+        source, destination, overwrite=overwrite, wait=wait, before_delete=record_both
+    )
+    while await move.move_batch():
+        yield move.outcomes
+
+    # Finding nothing to move is no error, because an earlier run may have moved everything. But if
+    # the destination has no keys either, the name is probably misspelled.
+    if location is None and await move.is_bucket_unknown():
+        raise RejectedError(
+            f"bucket {name!r} has no keys in the cluster or in the engine; run `microos kv list` "
+            "to check its name"
+        )
+    if conflicts := move.outcomes["conflict"]:
+        raise ConflictError(
+            f"{conflicts} keys of {name!r} have another value in the "
+            f"{'engine' if to_engine else 'cluster'}, and were not moved; stop all writers, and "
+            "pass --overwrite to replace those values"
+        )
+    await store.relocate(name, engine if to_engine else CLUSTER, wait)
+
+
+async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: float) -> None:
+    """Make a durable bucket answer at a move's destination, with the keys that are there now."""
+    store = buckets.durable
+    if await store.current_location(name, buckets.driver.deadline_after(wait)) is None:
+        raise RejectedError(f"--discard only applies to durable buckets, and {name!r} isn't one")
+    await store.relocate(name, buckets.engine_of(name) if to_engine else CLUSTER, wait)
+    # An engine may be gone, so we leave its keys alone. The cluster's would use up its quota.
+    if to_engine:
+        source, _ = buckets.ends_of_move(name, to_engine, durable=True)
+        await source.delete_many(await source.list_keys(b"", timeout=wait), timeout=wait)
+
+
 class BucketMove:
     """The progress of one bucket's move."""
 
     def __init__(
-        self, source: Bucket[Any], destination: Bucket[Any], *, overwrite: bool, wait: float
+        self,
+        source: Bucket[Any],
+        destination: Bucket[Any],
+        *,
+        overwrite: bool,
+        wait: float,
+        before_delete: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint,
     ) -> None:
+        self._before_delete = before_delete
         self._source = source
         self._destination = destination
         self._overwrite = overwrite
@@ -106,6 +168,7 @@ class BucketMove:
         if not await self._copy(key, entry):
             return "conflict"
         self._change.progress = "some keys have reached the destination"
+        await self._before_delete()
         # Without the condition, the delete would lose a write that came after the read above.
         copied_version = version_to_int(visible_version_of(entry))
         try:

@@ -1,4 +1,4 @@
-"""The bucket backend for Redis, Valkey and Redis Cluster, which requires the `redis` extra.
+"""The bucket backend for Redis, Valkey, Sentinel and Redis Cluster. It requires the `redis` extra.
 
 A value is a string that starts with its 16-byte version, and expires by the server's clock.
 
@@ -7,15 +7,8 @@ connection fails, `RedisCluster` resends the commands of a pipeline, so an updat
 been applied would conflict with itself and be applied again. Here, a command is only resent if the
 server has responded that it didn't run it.
 
-In a failover, a managed service moves a host name to the new primary, but open connections stay
-with the old one. What gives that away depends on what became of the old primary:
-
-    it is a replica now         it responds with READONLY, even to reads (`REQUIRE_PRIMARY`)
-    it is dead or silent        a connection fails or times out
-    it is still a primary       only DNS knows, so each ping resolves the name again
-
-In the first two cases, one connection finds out for all of them. A retired connection finishes its
-current pipeline, because closing it would leave the outcome of its writes unknown.
+The primary of a key is the URL's host, the one that Sentinel names (`redis_sentinel.py`), or in a
+cluster the one that has its hash slot. Every ping looks the primaries up again.
 
 Source: the Redis Cluster specification, "Redirection and resharding".
 """
@@ -23,15 +16,8 @@ Source: the Redis Cluster specification, "Redirection and resharding".
 from __future__ import annotations
 
 import re
-import socket
-import ssl
-import threading
-import time
-from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from hashlib import sha1
-from math import inf
 from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import parse_qs, urlsplit
@@ -42,7 +28,6 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 from redis.exceptions import (
     AskError,
     ClusterDownError,
-    MasterDownError,
     MovedError,
     NoPermissionError,
     NoScriptError,
@@ -58,6 +43,16 @@ from microos.kv._engines.backend import (
     BackendResult,
     BucketBackend,
 )
+from microos.kv._engines.redis_connections import (
+    Address,
+    Command,
+    NotExecutedError,
+    RedisConnection,
+    RedisPool,
+    UntrustedServerError,
+    check_tls_files,
+)
+from microos.kv._engines.redis_sentinel import SENTINEL_PORT, Sentinels
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE, pack_entry, version_to_int
 
@@ -124,7 +119,9 @@ ATTEMPTS_MAX = 6
 SCAN_COUNT = 1000
 """The approximate number of keys that one `SCAN` command examines."""
 
-_OPTIONS = re.compile(r"prefix|durable|evict|seed|db|username|password|client_name|ssl_\w+")
+_OPTIONS = re.compile(
+    r"prefix|durable|evict|seed|sentinel|(sentinel_)?(username|password)|db|client_name|ssl_\w+"
+)
 """The URL options that are accepted. redis-py's others could enable retries or decode values."""
 
 ACL_COMMANDS = (
@@ -142,10 +139,7 @@ _REJECTION_TEXT = re.compile(
 """The responses of a server that will never run a command, including those from within a script."""
 
 _BAD_URL_TEXT = re.compile("DB index|SELECT is not allowed|Client names|protected mode")
-"""The responses that blame the URL. Only known ones may, as they also stop a restarting member."""
-
-Address = tuple[str, int]
-Command = tuple[Any, ...]
+"""The responses that blame the URL. Only known ones may, because they stop a node from starting."""
 
 
 class _PrimaryReport(NamedTuple):
@@ -160,11 +154,14 @@ class _RedisUrl(NamedTuple):
 
     seeds: list[Address]
     """The URL's own host, followed by those of its `seed` options."""
+    sentinel: str
+    """The primary's name if the seeds are Sentinels, or else an empty string."""
+    sentinel_login: dict[str, str]
     prefix: str
     is_declared_durable: bool
     accepts_eviction: bool
     connection_options: dict[str, Any]
-    """The options that we don't handle ourselves, in the form that `_RedisPool` takes."""
+    """The options that we don't handle ourselves, in the form that `RedisPool` takes."""
 
 
 class _RedisBatch:
@@ -233,7 +230,7 @@ class _RedisBatch:
 
 
 class RedisBackend(BucketBackend):
-    """A client for one server or, if that server belongs to a cluster, for the whole cluster.
+    """A client for one server, for the whole cluster that it belongs to, or for Sentinel's primary.
 
     Raises:
         ValueError: If the URL is invalid. The message may contain parts of the password.
@@ -241,8 +238,8 @@ class RedisBackend(BucketBackend):
 
     syntax = (
         "redis://USER:PASSWORD@HOST:PORT/0, with special characters percent-encoded and no options "
-        "other than prefix, durable, evict, seed, db, username, password, client_name "
-        "and, with rediss://, ssl_*"
+        "other than prefix, durable, evict, seed, db, username, password, client_name, sentinel, "
+        "sentinel_username, sentinel_password and, with rediss://, ssl_*"
     )
 
     def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
@@ -259,12 +256,18 @@ class RedisBackend(BucketBackend):
         }
 
         # Creating a connection doesn't open it, but does validate the options.
-        self._pools = {seed: _RedisPool(seed, self._options) for seed in self._seeds}
+        self._pools = {seed: RedisPool(seed, self._options) for seed in self._seeds}
         try:
             self._pools[self._seeds[0]].create_connection()
         except (TypeError, redis.RedisError):  # An `ssl_*` option is invalid, or TLS is off.
             raise ValueError from None
 
+        self._sentinels = None
+        if parsed.sentinel:
+            login = parsed.sentinel_login
+            self._sentinels = Sentinels(parsed.sentinel, self._seeds, self._options, login)
+        self._primary = self._seeds[0]
+        """The server that has all keys, outside a cluster. With Sentinel, a ping must set it."""
         self._source = self._seeds[0]
         """The first server to ask for the topology."""
         self._slots: list[Address] | None = None
@@ -300,6 +303,13 @@ class RedisBackend(BucketBackend):
             pending = not_run
         return list(map(_result, operations, batch.replies))
 
+    def execute_now(self, operation: BackendOperation, timeout: float) -> BackendResult:
+        pool = self._pool_of(self._primary_of(operation))
+        reply = pool.try_command(self._command(operation), timeout)
+        if isinstance(reply, NoScriptError | AskError):  # `execute` knows how to try again.
+            raise BlockingIOError
+        return _result(operation, reply)
+
     def _command(self, operation: BackendOperation) -> Command:
         """Return the Redis command that performs an operation."""
         # The syntax for running a script is `EVALSHA DIGEST KEY_COUNT KEY ARGUMENTS...`.
@@ -332,7 +342,7 @@ class RedisBackend(BucketBackend):
     def _primary_of(self, operation: BackendOperation) -> Address:
         slots = self._slots  # A ping in another thread may replace the map, so read it only once.
         if slots is None:
-            return self._seeds[0]
+            return self._primary
         name = operation if isinstance(operation, bytes) else operation.name
         return slots[key_slot(self._prefix + name)]
 
@@ -344,7 +354,7 @@ class RedisBackend(BucketBackend):
         except redis.RedisError as error:
             raise _translate(error, is_write=False) from None
 
-    def _scan_server(self, pool: _RedisPool, pattern: bytes) -> Iterator[Sequence[bytes]]:
+    def _scan_server(self, pool: RedisPool, pattern: bytes) -> Iterator[Sequence[bytes]]:
         # The whole pass uses one connection. Another one might lead to a new primary, which orders
         # its keys differently, so that the cursor would skip some of them.
         connection = pool.acquire()
@@ -362,17 +372,17 @@ class RedisBackend(BucketBackend):
 
     # Pipelines.
 
-    def _pool_of(self, address: Address) -> _RedisPool:
+    def _pool_of(self, address: Address) -> RedisPool:
         pool = self._pools.get(address)
         if pool is not None:
             return pool
         # `setdefault` is atomic, so threads that get here together end up with the same pool.
-        return self._pools.setdefault(address, _RedisPool(address, self._options))
+        return self._pools.setdefault(address, RedisPool(address, self._options))
 
     def _exchange(self, pipelines: dict[Address, list[Command]]) -> dict[Address, list[Any]]:
         """Send each server its commands, and then return a reply or an exception for each."""
         replies: dict[Address, list[Any]] = {}
-        awaiting_replies: dict[_RedisPool, _RedisConnection] = {}
+        awaiting_replies: dict[RedisPool, RedisConnection] = {}
         for address, commands in pipelines.items():
             pool = self._pool_of(address)
             try:
@@ -381,7 +391,7 @@ class RedisBackend(BucketBackend):
                 if self._slots is not None:
                     pool.require_responsive()
                 connection = pool.acquire()
-            except _NotExecutedError as error:
+            except NotExecutedError as error:
                 replies[address] = [error] * len(commands)
             else:
                 connection.send_pipeline(commands)
@@ -402,6 +412,8 @@ class RedisBackend(BucketBackend):
     def close(self) -> None:
         for pool in self._pools.copy().values():
             pool.close()
+        if self._sentinels is not None:
+            self._sentinels.close()
 
     # Topology and configuration.
 
@@ -409,11 +421,15 @@ class RedisBackend(BucketBackend):
         """Check that every primary is usable, and update `volatility` and `evicts`."""
         is_first = self.volatility is None  # No ping has succeeded yet.
         if is_first:
-            _check_tls_files(self._options)
+            check_tls_files(self._options)
+        if self._sentinels is not None:
+            # If this fails, operations stay with the primary that we know, but the outage is
+            # reported, because we would miss a failover.
+            self._change_primary(self._sentinels.find_primary())
         # A standalone primary may have been replaced without knowing it, and then only DNS tells.
         # In a cluster, a replaced primary stops serving by itself.
         if self._slots is None:
-            self._pool_of(self._seeds[0]).follow_host_name()
+            self._pool_of(self._primary).follow_host_name()
 
         try:
             reports = self._inspect_primaries(checks_permissions=is_first)
@@ -429,6 +445,13 @@ class RedisBackend(BucketBackend):
             reasons = [report.volatility for report in reports if report.volatility]
             self.volatility = max(reasons, default="")
 
+    def _change_primary(self, primary: Address) -> None:
+        self._primary = primary
+        for former in self._pools.copy().keys() - {primary}:
+            pool = self._pools.pop(former, None)
+            if pool is not None:
+                pool.close()
+
     def _inspect_primaries(self, *, checks_permissions: bool) -> list[_PrimaryReport]:
         """Refresh the slot map, and report on each primary. Raise if one of them is unusable."""
         reports = []
@@ -440,8 +463,8 @@ class RedisBackend(BucketBackend):
         return reports
 
     def _ping_error(self, error: redis.RedisError) -> MicroosError:
-        cause = error.cause if isinstance(error, _NotExecutedError) else error
-        if isinstance(cause, _UntrustedServerError):
+        cause = error.cause if isinstance(error, NotExecutedError) else error
+        if isinstance(cause, UntrustedServerError):
             return SettingsError([str(error)])
         if isinstance(cause, redis.AuthenticationError):
             remedy = "check the user name and the password in the URL"
@@ -482,12 +505,14 @@ class RedisBackend(BucketBackend):
 
     def _discover(self) -> list[Address]:
         """Refresh the slot map from any server that responds, and return the primaries."""
+        if self._sentinels is not None:
+            return [self._primary]
         failures = []
         for source in dict.fromkeys([self._source, *self._pools.copy()]):
             reply = self._ask(source, "CLUSTER", "SLOTS")
             if isinstance(reply, redis.ResponseError) and not self._is_cluster_node(source):
                 self._slots = None
-                return [self._seeds[0]]
+                return [self._primary]
             if isinstance(reply, Exception):
                 failures.append(reply)
             elif not reply:
@@ -526,7 +551,11 @@ class RedisBackend(BucketBackend):
         reply = self._ask(address, "HELLO")
         if isinstance(reply, redis.ResponseError):  # A proxy.
             return False
-        return b"cluster" in _checked(reply)
+        if b"sentinel" in _checked(reply):
+            raise SettingsError(
+                ["the server is a Sentinel; add `?sentinel=NAME`, with the name of its primary"]
+            )
+        return b"cluster" in reply
 
     def _inspect(self, address: Address) -> _PrimaryReport:
         """Find out from its configuration how a primary could lose data."""
@@ -547,7 +576,7 @@ class RedisBackend(BucketBackend):
             return _PrimaryReport(
                 "it has no append-only file; set `appendonly yes`, `appendfsync always`"
             )
-        if _has_online_replica(info):
+        if _has_online_replica(info) or self._sentinels is not None:
             return _PrimaryReport(
                 "it replicates asynchronously, so a failover can lose recent writes"
             )
@@ -573,14 +602,25 @@ def _split_url(url: str, default_prefix: str) -> _RedisUrl:
     accepts_eviction = _pop_flag(options, "evict")
     prefix = options.pop("prefix", default_prefix)
     host = options.pop("host", "localhost")
-    port = options.pop("port", 6379)
-    other_seeds = [_parse_address(seed) for seed in options.pop("seed")]
+    sentinel = options.pop("sentinel", "")
+    default_port = SENTINEL_PORT if sentinel else 6379
+    port = options.pop("port", default_port)
+    other_seeds = [_parse_address(seed, default_port) for seed in options.pop("seed")]
+    sentinel_login = {
+        name: options.pop(f"sentinel_{name}")
+        for name in ("username", "password")
+        if f"sentinel_{name}" in options
+    }
+    if sentinel_login and not sentinel:
+        raise ValueError
 
     uses_tls = options.pop("connection_class", None) is redis.SSLConnection
     if uses_tls:
         options["url_host"] = host  # This makes the pools create TLS connections.
     return _RedisUrl(
         seeds=[(host, port), *other_seeds],
+        sentinel=sentinel,
+        sentinel_login=sentinel_login,
         prefix=prefix,
         is_declared_durable=is_declared_durable,
         accepts_eviction=accepts_eviction,
@@ -613,9 +653,9 @@ def _pop_flag(options: dict[str, Any], name: str) -> bool:
     return value == "true"
 
 
-def _parse_address(text: str) -> Address:
+def _parse_address(text: str, default_port: int) -> Address:
     parts = urlsplit(f"//{text}")
-    return parts.hostname or "localhost", parts.port or 6379
+    return parts.hostname or "localhost", parts.port or default_port
 
 
 def _parse_info(reply: bytes) -> dict[str, str]:
@@ -674,7 +714,7 @@ def _translate(error: Exception, *, is_write: bool) -> MicroosError:
             "Redis is out of memory; delete keys, or raise its `maxmemory`", reason="quota"
         )
     # An unknown response may come from a proxy that has lost its own connection to the server.
-    may_have_written = is_write and not isinstance(error, _NotExecutedError)
+    may_have_written = is_write and not isinstance(error, NotExecutedError)
     return connection_error("Redis", error, may_have_written)
 
 
@@ -696,253 +736,3 @@ def _is_denied(reply: object) -> bool:
     Managed services each have their own words for the commands that they have disabled.
     """
     return isinstance(reply, redis.ResponseError) and not _is_transient(reply)
-
-
-# Connections.
-
-
-class _NotExecutedError(redis.RedisError):
-    """A connection failed, but the command certainly didn't run. `cause` is the failure."""
-
-    def __init__(self, cause: Exception, advice: str = "") -> None:
-        # A server that doesn't know AUTH quotes its arguments, which include the password.
-        text = str(cause).partition(", with args beginning with")[0].rstrip(". ")
-        super().__init__(f"{text}; {advice}" if advice else text)
-        self.cause = cause
-
-
-class _UntrustedServerError(redis.RedisError):
-    """The server's certificate failed verification."""
-
-
-class _RedisConnection(redis.Connection):
-    """A connection that runs pipelines, and remembers what they revealed about the server."""
-
-    def __init__(self, address: Address, **options: Any) -> None:
-        super().__init__(host=address[0], port=address[1], **options)  # type: ignore[no-untyped-call]
-        self._address = address
-        self.peer_ip: str | None = None
-        """The IP address that the host name led to, once the server has accepted the connection."""
-        self.failure: Exception | None = None
-        """The last pipeline's sign, if any, that this server may no longer be the primary."""
-        self.is_retired = False
-
-    def _connect(self) -> Any:
-        # redis-py dials `host`, which for TLS holds the name that the certificate must have.
-        certificate_host = self.host
-        self.host = self._address[0]
-        try:
-            sock = super()._connect()  # type: ignore[no-untyped-call]
-        finally:
-            self.host = certificate_host
-        with suppress(OSError):  # If the server has already reset it, the handshake fails next.
-            self.peer_ip = sock.getpeername()[0]
-        return sock
-
-    def is_reusable(self) -> bool:
-        """Return whether an idle connection is current, and the server hasn't closed it."""
-        try:
-            return not self.is_retired and not self.can_read()
-        except (redis.RedisError, OSError):
-            return False
-
-    def send_pipeline(self, commands: Sequence[Command]) -> None:
-        """Send commands. If that fails, `receive_pipeline` reports it."""
-        self.failure = None
-        try:
-            self.send_packed_command(self.pack_commands(commands))  # type: ignore[no-untyped-call]
-        except redis.RedisError as error:
-            self.failure = error
-
-    def receive_pipeline(self, count: int) -> list[Any]:
-        """Return a reply or an exception for each command."""
-        if self.failure is not None:
-            return [self.failure] * count
-        replies: list[Any] = []
-        while len(replies) < count:
-            try:
-                replies.append(self.read_response())
-            except (ReadOnlyError, MasterDownError) as error:
-                self.failure = error
-                replies.append(error)
-            except redis.ResponseError as error:
-                replies.append(error)
-            except redis.RedisError as error:
-                self.failure = error
-                # redis-py closes the connection on LOADING, so the later replies are unknown.
-                if isinstance(error, redis.BusyLoadingError):
-                    replies.append(_NotExecutedError(error))
-                replies += [error] * (count - len(replies))
-        return replies
-
-
-class _RedisTlsConnection(redis.SSLConnection, _RedisConnection):
-    """Accepts a certificate for either the server's own host or the host in the URL.
-
-    The nodes of a cluster often announce IP addresses, but share a certificate for the cluster's
-    host name. Whoever holds that certificate is trusted with the password anyway.
-    """
-
-    def __init__(self, url_host: str, **options: Any) -> None:
-        super().__init__(**options)
-        self._url_host = url_host
-
-    def _connect(self) -> Any:
-        own_host, port = self._address
-        problems = []
-        for expected in dict.fromkeys([own_host, self._url_host]):
-            self.host = expected
-            try:
-                return super()._connect()  # type: ignore[no-untyped-call]
-            except ssl.SSLCertVerificationError as error:
-                problems.append(error.verify_message.rstrip("."))
-            finally:
-                self.host = own_host
-        raise _UntrustedServerError(
-            f"the certificate of {own_host}:{port} can't be verified ({problems[0]}); check the "
-            "URL's host, and name the file of a private CA with `?ssl_ca_certs=PATH`"
-        )
-
-
-class _RedisPool:
-    """The connections to one address. All methods are thread-safe.
-
-    Args:
-        options: The arguments for a `_RedisConnection` or, if they include `url_host`, for a
-            `_RedisTlsConnection`.
-    """
-
-    def __init__(self, address: Address, options: Mapping[str, Any]) -> None:
-        self.address = address
-        self._options = options
-        self._open: set[_RedisConnection] = set()
-        self._idle: deque[_RedisConnection] = deque()
-        """Used in turn, so that the pings keep firewalls from forgetting any of them."""
-        self._has_connected = False
-        self._is_closed = False
-        self._next_ping: float | None = None
-        """When to ping the server, if it has timed out and hasn't responded since."""
-
-    def create_connection(self) -> _RedisConnection:
-        """Return a connection that isn't open yet."""
-        if "url_host" in self._options:
-            return _RedisTlsConnection(address=self.address, **self._options)
-        return _RedisConnection(self.address, **self._options)
-
-    def acquire(self) -> _RedisConnection:
-        """Return an open connection, or raise `_NotExecutedError`."""
-        while (connection := self._take_idle()) is not None:
-            if connection.is_reusable():
-                return connection
-            self._discard(connection)
-        connection = self.create_connection()
-        try:
-            connection.connect()  # type: ignore[no-untyped-call]
-        except (redis.RedisError, OSError) as error:
-            connection.disconnect()  # type: ignore[no-untyped-call]
-            # The other connections stay, because a server at its `maxclients` still serves them.
-            self._record_outcome(error)
-            raise _NotExecutedError(error, self._advice_for(connection, error)) from None
-        self._has_connected = True
-        self._open.add(connection)
-        return connection
-
-    def _advice_for(self, connection: _RedisConnection, error: Exception) -> str:
-        """If only one side speaks TLS, the server accepts connections but never responds."""
-        if self._has_connected or connection.peer_ip is None:
-            return ""
-        if type(error) not in (redis.ConnectionError, redis.TimeoutError, redis.InvalidResponse):
-            return ""
-        if isinstance(connection, _RedisTlsConnection):
-            return (
-                "check that this port uses TLS, and add ssl_certfile and ssl_keyfile to the URL if "
-                "it requires a client certificate"
-            )
-        return "if this port uses TLS, the URL must start with rediss://"
-
-    def release(self, connection: _RedisConnection) -> None:
-        """Take a connection back after its replies have been received."""
-        self._record_outcome(connection.failure)
-        if connection.failure is not None:
-            # The primary may have changed, so one connection's failure retires all of them.
-            for each in self._open.copy():
-                each.is_retired = True
-        self._idle.append(connection)
-        # Checking after the append ensures that a concurrent `close` can't miss the connection.
-        if self._is_closed:
-            self.close()
-
-    def _record_outcome(self, failure: Exception | None) -> None:
-        if not isinstance(failure, redis.TimeoutError):
-            self._next_ping = None
-        elif self._next_ping is None:
-            self._next_ping = -inf  # `require_responsive` pings at its first opportunity.
-
-    def follow_host_name(self) -> None:
-        """Retire the connections to IP addresses that the host name no longer resolves to."""
-        # A connection that opens during the lookup may have received a newer record.
-        connections = self._open.copy()
-        try:
-            records = socket.getaddrinfo(*self.address, type=socket.SOCK_STREAM)
-        except OSError:
-            return  # During a DNS outage, the open connections are the only ones that work.
-        current_ips = {socket_address[0] for *_, socket_address in records}
-        for connection in connections:
-            if connection.peer_ip not in current_ips:
-                connection.is_retired = True
-
-    def require_responsive(self) -> None:
-        """Fail fast if the server hangs, and ping it in the background to notice its recovery."""
-        next_ping = self._next_ping
-        if next_ping is None:
-            return
-        if time.monotonic() >= next_ping:
-            self._next_ping = time.monotonic() + self._options["socket_timeout"]
-            threading.Thread(target=self._ping, name="microos-kv-ping", daemon=True).start()
-        host, port = self.address
-        raise _NotExecutedError(TimeoutError(f"{host}:{port} has stopped responding"))
-
-    def _ping(self) -> None:
-        with suppress(_NotExecutedError):
-            connection = self.acquire()
-            connection.send_pipeline([("PING",)])
-            connection.receive_pipeline(1)
-            self.release(connection)
-
-    def close(self) -> None:
-        """Close the idle connections now, and the others when they are released."""
-        self._is_closed = True
-        while (connection := self._take_idle()) is not None:
-            self._discard(connection)
-
-    def _take_idle(self) -> _RedisConnection | None:
-        try:
-            return self._idle.popleft()
-        except IndexError:
-            return None
-
-    def _discard(self, connection: _RedisConnection) -> None:
-        self._open.discard(connection)
-        connection.disconnect()  # type: ignore[no-untyped-call]
-
-
-def _check_tls_files(options: Mapping[str, Any]) -> None:
-    """Raise `SettingsError` for an unusable file, which redis-py reports as a network failure."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    if path := options.get("ssl_ca_certs"):
-        try:
-            context.load_verify_locations(path)
-        except OSError as error:
-            problem = f"can't load ssl_ca_certs from {path} ({error}); expected a PEM file"
-            raise SettingsError([problem]) from None
-    if path := options.get("ssl_certfile"):
-        try:
-            # Without a password, OpenSSL would prompt for one on the terminal.
-            password = options.get("ssl_password", "")
-            context.load_cert_chain(path, options.get("ssl_keyfile"), password)
-        except OSError as error:
-            problem = (
-                f"can't load ssl_certfile from {path} with its key ({error}); check that file, "
-                "ssl_keyfile and ssl_password"
-            )
-            raise SettingsError([problem]) from None

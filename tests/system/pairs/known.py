@@ -10,17 +10,6 @@ from tests.support.pairs.defects import Defect
 
 DEFECTS = (
     Defect(
-        "no worker starts during an engine's outage",
-        needs="outage reload",
-        symptoms=(
-            "workers don't start",
-            "traceback",
-            "visitors were turned away",
-            "doctor reports logged_problem",  # A task's child process can't start either.
-        ),
-        example="uvicorn kafka sqlite outage reload",
-    ),
-    Defect(
         "a paused machine interrupts its tasks",
         needs="pause",
         symptoms=("doctor reports failed_tasks",),

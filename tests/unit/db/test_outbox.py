@@ -51,7 +51,6 @@ from microos.errors import (
 from microos.service import Service
 from microos.settings import TaskSettings
 from microos.task._store import TaskStore
-from tests.support.processes import free_port
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.servers.databases import Server, running
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -366,18 +365,14 @@ def test_a_malformed_row_is_named_and_does_not_block_other_topics(
 
 
 @everywhere
-def test_a_misconfiguration_fails_at_startup(
-    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for module in (_service, _outbox_table):
-        monkeypatch.setattr(module, "STARTUP_TIMEOUT", 0.0)
+def test_a_misconfiguration_fails_at_startup(engine: sa.Engine) -> None:
     url = engine.url
     cases: list[tuple[sa.URL, type[Exception], str]] = [
         (url.set(database="missing"), RejectedError, "missing.*the database name"),
-        (url.set(password="hidden", port=free_port()), UnavailableError, "the URL is correct"),
+        (url.set(password="hidden"), RejectedError, "check the user, the password"),
     ]
     if engine.name == "sqlite":
-        cases = [(url.set(database=f"{url.database}/missing"), UnavailableError, "cannot open")]
+        cases = [(url.set(database=f"{url.database}/missing"), RejectedError, "cannot open")]
 
     async def main() -> None:
         async with open_node() as node:
@@ -616,23 +611,6 @@ def test_a_served_database_does_not_relay_a_denied_event(
         return [] if is_daemon and number == 0 else [Service("billing")]
 
     run_cluster(scenario, 2, settings=SETTINGS, services=services)
-
-
-def test_an_outage_does_not_keep_a_member_from_restarting(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(_outbox_table, "STARTUP_TIMEOUT", 0.0)
-    settings = microos.Settings.local(data_dir=str(tmp_path))
-    unreachable = f"postgresql://shop@127.0.0.1:{free_port()}/shop"
-
-    async def start() -> None:
-        async with microos.aio.open(settings=settings) as node:
-            await node.wait_ready(PATIENCE)
-            await node.db.outbox(unreachable, OUTBOX)
-
-    with pytest.raises(UnavailableError):
-        asyncio.run(start())
-    asyncio.run(start())
 
 
 @pytest.mark.guarantee("databases", "Outboxes")

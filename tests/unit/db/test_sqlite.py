@@ -18,7 +18,7 @@ from microos.db._backend import NEVER, RowWrite, StoredRow
 from microos.db._database import Database
 from microos.db._messages import SearchRequest, TableDefinition
 from microos.db._sql import SQLBackend
-from microos.errors import RejectedError, UnavailableError
+from microos.errors import RejectedError, UnauthorizedError
 from tests.support.shared_database import cursor_of
 
 SCHEMA = TableDefinition("orders", {"customer": "text", "total": "integer"})
@@ -143,7 +143,7 @@ def test_application_errors_do_not_count_as_outages(tmp_path: Path) -> None:
     missing = SQLBackend(f"sqlite:///{tmp_path}/missing/shop.db", 1)
     with pytest.raises(sqlite3.OperationalError, match=r"cannot open .*missing/shop.db") as raised:
         missing.identify("")
-    assert missing.classify_error(raised.value) is UnavailableError
+    assert missing.classify_error(raised.value) is UnauthorizedError  # The URL is at fault.
 
     with closing(SQLBackend("sqlite://", 1)) as backend:
         with pytest.raises(sqlite3.OperationalError, match="reserved") as raised:

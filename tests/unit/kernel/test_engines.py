@@ -1,4 +1,4 @@
-"""The engine monitor fails a node's startup, and reports outages until they end."""
+"""The engine monitor fails a node's startup for a wrong URL, but only reports an outage."""
 
 import threading
 from collections.abc import Callable
@@ -42,7 +42,6 @@ def engine(monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
 
     monkeypatch.setattr(Kernel, "start", start_with_engine)
     monkeypatch.setattr(engines, "PING_INTERVAL", 0.01)
-    monkeypatch.setattr(engines, "STARTUP_TIMEOUT", 0.0)
     return fake
 
 
@@ -60,33 +59,37 @@ async def engine_findings(node: microos.Node, count: int) -> list[Finding]:
             await trio.sleep(0.01)
 
 
-@pytest.mark.parametrize(
-    ("error", "raised"),
-    [
-        (microos.SettingsError([f"wrong password for {URL}"]), microos.SettingsError),
-        (microos.UnavailableError("connection refused"), microos.UnavailableError),
-        (KeyError("a bug in the client library"), microos.UnavailableError),
-    ],
-)
-async def test_a_new_node_does_not_start_without_its_engine(
-    engine: FakeEngine, tmp_path: Path, error: Exception, raised: type[Exception]
+async def test_a_node_does_not_start_with_wrong_credentials(
+    engine: FakeEngine, tmp_path: Path
 ) -> None:
-    engine.error = error
-    for _ in range(2):  # A failed start doesn't turn the next one into a restart.
-        with pytest.raises(raised, match=r"^kv\.backend: ") as caught:
-            async with open_node(tmp_path):
-                pass
-        assert "hunter2" not in str(caught.value)
+    engine.error = microos.SettingsError([f"wrong password for {URL}"])
+    with pytest.raises(microos.SettingsError, match=r"^kv\.backend: ") as caught:
+        async with open_node(tmp_path):
+            pass
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize("problem", ["KeyError: 'a bug'", "no response within"])
+async def test_a_node_starts_although_its_first_ping_crashes_or_hangs(
+    engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, problem: str
+) -> None:
+    engine.error = KeyError("a bug")
+    if problem == "no response within":
+        monkeypatch.setattr(engines, "STARTUP_TIMEOUT", 0.01)
+        engine.is_responding.clear()
+    try:
+        async with open_node(tmp_path) as node:
+            await node.wait_ready()
+            [found] = await engine_findings(node, 1)
+            assert problem in found.problem
+    finally:
+        engine.is_responding.set()
 
 
 @pytest.mark.slow
-async def test_a_member_restarts_during_an_outage_and_reports_it_until_it_ends(
+async def test_a_node_starts_during_an_outage_and_reports_it_until_it_ends(
     engine: FakeEngine, tmp_path: Path
 ) -> None:
-    async with open_node(tmp_path) as node:
-        await node.wait_ready()
-        await engine_findings(node, 0)
-
     engine.error = microos.UnavailableError("connection refused")
     logged: list[str] = []
     async with open_node(tmp_path, lambda _, event: logged.append(kind_of(event))) as node:

@@ -535,7 +535,7 @@ async def set_retention(
 
     Args:
         seconds: Delete events that are older than this duration.
-        size: Delete the oldest events when the total size exceeds this limit, such as 2GB.
+        size: Delete the oldest events when the total size exceeds this limit, at most 4GiB.
         quotas: Reject new events for TOPIC once the topic's size reaches SIZE; 0 removes the quota.
 
     Examples:

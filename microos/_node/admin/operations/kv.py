@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
@@ -14,7 +15,6 @@ from microos._node.admin.output import StderrNotice, json_text, value_only
 from microos._node.admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
 from microos._node.admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._node.internals import features_of
-from microos.errors import ConflictError, RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -283,7 +283,7 @@ class KeysMoved(Struct):
 @operation(
     "kv.move",
     scope=ADMIN,
-    confirm="all keys of {bucket} will be moved to the {destination}",
+    confirm="all keys of {bucket} will be moved to the {destination}, or with --discard dropped",
     show="{moved} keys moved, {conflicts} conflicts",
 )
 async def move(
@@ -293,46 +293,43 @@ async def move(
     *,
     durable: bool = False,
     overwrite: bool = False,
+    discard: bool = False,
     timeout: float,
 ) -> AsyncIterator[KeysMoved]:
     """Move a bucket's keys between the cluster and an external engine.
 
     DESTINATION is `engine` or `cluster`. In both directions, the node's kv.backend or kv.backends
     setting must name the bucket's engine. Keys keep their TTLs but get new versions. Stop the
-    bucket's writers first. If the command is interrupted, run it again.
+    bucket's writers first. If the command is interrupted, run it again. A durable bucket refuses to
+    answer until all of its keys are where the settings put it.
 
     Args:
         durable: Create a durable bucket in the cluster. This is implied if it was durable there.
         overwrite: Replace keys that have another value at the destination. By default, they are
             left in both places, and the command fails.
+        discard: Move nothing, and use a durable bucket as it is at the destination, because the
+            other keys are outdated or lost. Those in the cluster are deleted.
 
     Examples:
         microos kv move sessions engine
         microos kv move stock cluster --durable
     """
-    from microos.kv._engines.move import BucketMove
+    from microos.kv._engines.move import discard_source, move_bucket
 
+    buckets = features_of(node).buckets
     to_engine = destination == "engine"
-    source, target = features_of(node).buckets.ends_of_move(bucket, to_engine, durable)
-    mover = BucketMove(source, target, overwrite=overwrite, wait=timeout)
 
     # Report progress right away, because the command's timeout applies to its first item.
     yield KeysMoved(moved=0, conflicts=0)
-    while await mover.move_batch():
-        yield KeysMoved(mover.outcomes["moved"], mover.outcomes["conflict"])
-
-    # Finding nothing to move is no error, because an earlier run may have moved everything. But if
-    # the destination has no keys either, the name is probably misspelled.
-    if await mover.is_bucket_unknown():
-        raise RejectedError(
-            f"bucket {bucket!r} has no keys in the cluster or in the engine; run `microos kv list` "
-            "to check its name"
-        )
-    if conflicts := mover.outcomes["conflict"]:
-        raise ConflictError(
-            f"{conflicts} keys of {bucket!r} have another value in the {destination}, and were not "
-            "moved; stop all writers, and pass --overwrite to replace those values"
-        )
+    if discard:
+        await discard_source(buckets, bucket, to_engine, timeout)
+        return
+    batches = move_bucket(
+        buckets, bucket, to_engine, durable=durable, overwrite=overwrite, wait=timeout
+    )
+    async with aclosing(batches):
+        async for outcomes in batches:
+            yield KeysMoved(outcomes["moved"], outcomes["conflict"])
 
 
 class BucketSummary(Struct):

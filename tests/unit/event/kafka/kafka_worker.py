@@ -18,14 +18,10 @@ from fastapi import FastAPI
 
 import microos
 import microos.aio
-from microos._kernel import engines
 from microos.integrations.fastapi import install
 
 WORKER = os.environ["WORKER"]
 BATCH = 4
-
-# On a busy machine, the first login can take longer than a node waits by default.
-engines.STARTUP_TIMEOUT = 120.0
 
 journal = os.open("journal", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 ledger = microos.Service("ledger")

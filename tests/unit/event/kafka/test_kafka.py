@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
-from functools import partial, partialmethod
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -46,7 +46,7 @@ from microos.event._kafka.cluster import KafkaCluster, KafkaError, KafkaExceptio
 from microos.event._kafka.consumer import _Poller
 from microos.event._kafka.progress import METADATA_MAX, from_commit, to_commit
 from microos.event._kafka.records import STRUCTURED
-from tests.support.processes import eventually, free_port, suspend
+from tests.support.processes import eventually, suspend
 from tests.support.servers.kafka import KafkaServer
 from tests.unit.event.backends import opened, until
 
@@ -613,26 +613,6 @@ def test_an_outage_neither_rejects_a_new_topic_nor_lowers_its_replication() -> N
     assert [call.args[0][0].replication_factor for call in admin.create_topics.call_args_list] == [
         3
     ]
-
-
-@pytest.mark.slow
-async def test_a_restarted_member_with_a_handler_gets_ready_without_kafka(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("microos.event._kafka.cluster.TIMEOUT", 0.1)
-    monkeypatch.setattr(KafkaCluster, "ping", partialmethod(KafkaCluster.ping, 0.5))
-    shop = Service("shop")
-
-    @shop.on("order.placed", group="shop", durable=True)
-    async def handle(number: int) -> None:
-        pass
-
-    for backend in ("", f"kafka://127.0.0.1:{free_port()}"):
-        settings = Settings.local(data_dir=str(tmp_path), event={"backend": backend})
-        async with microos.open(shop, settings=settings) as member:
-            await member.wait_ready(60.0)
-            is_down = any(problem for _, _, problem, _ in member._kernel.engines.report())
-            assert is_down == bool(backend)
 
 
 @pytest.mark.parametrize(

@@ -408,9 +408,8 @@ def test_events_survive_a_leader_dying_while_a_consumer_gets_sigterm(
 
 
 def test_new_topics_need_two_of_three_replicas_even_if_a_broker_is_down(
-    cluster: SecureKafka, monkeypatch: pytest.MonkeyPatch
+    cluster: SecureKafka,
 ) -> None:
-    monkeypatch.setattr("microos._kernel.engines.STARTUP_TIMEOUT", TIMEOUT)
     if all(broker.is_running for broker in cluster.brokers):
         cluster.brokers[0].stop()
     admin = cluster.admin()

@@ -10,6 +10,8 @@ from typing import Any
 import trio
 
 import microos
+from microos._node.admin.operations import operations
+from microos._node.admin.registry import AdminCaller
 from microos.errors import UnavailableError, UncertainError
 from tests.support.app import PATIENCE, SETTINGS
 
@@ -19,6 +21,19 @@ async def opened(kv: dict[str, Any], **settings: Any) -> AsyncIterator[microos.N
     async with microos.open(settings=SETTINGS.replace(kv=kv, **settings)) as node:
         await node.wait_ready(PATIENCE)
         yield node
+
+
+async def admin(node: microos.Node, name: str, **arguments: Any) -> Any:
+    """Run an admin operation, and return its result or the last item that it streams."""
+    items: list[Any] = []
+
+    async def collect(item: Any) -> None:
+        items.append(item)
+
+    kernel = node._kernel
+    caller = AdminCaller(node, kernel.runtime.clock, kernel.access, PATIENCE, send=collect)
+    result = await operations()[name].invoke(caller, arguments)
+    return items[-1] if items else result
 
 
 async def until(condition: Callable[[], object]) -> None:

@@ -17,8 +17,6 @@ import trio
 import microos
 from microos import blocking
 from microos._base import limits
-from microos._node.admin.operations import operations
-from microos._node.admin.registry import AdminCaller
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -34,7 +32,7 @@ from microos.kv._engines.client import open_bucket_backend
 from microos.kv._engines.move import BucketMove
 from microos.ring.entry import NO_VERSION, VERSION_SIZE
 from tests.support.app import PATIENCE, SETTINGS
-from tests.support.processes import free_port, suspend
+from tests.support.processes import suspend
 from tests.support.servers.caches import (
     CACHES,
     connect,
@@ -44,22 +42,9 @@ from tests.support.servers.caches import (
 )
 from tests.support.servers.databases import PASSWORD, Server
 from tests.unit.kv.conformance import conform
-from tests.unit.kv.engines.nodes import Load, engine_client_of, opened, until
+from tests.unit.kv.engines.nodes import Load, admin, engine_client_of, opened, until
 
 pytestmark = pytest.mark.srv
-
-
-async def admin(node: microos.Node, name: str, **arguments: Any) -> Any:
-    """Run an admin operation, and return its result or the last item that it streams."""
-    items: list[Any] = []
-
-    async def collect(item: Any) -> None:
-        items.append(item)
-
-    kernel = node._kernel
-    caller = AdminCaller(node, kernel.runtime.clock, kernel.access, PATIENCE, send=collect)
-    result = await operations()[name].invoke(caller, arguments)
-    return items[-1] if items else result
 
 
 @pytest.fixture(params=CACHES)
@@ -260,14 +245,13 @@ async def test_an_unusable_backend_fails_at_startup(
     redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def failure(url: str) -> str:
-        with pytest.raises((SettingsError, UnavailableError)) as raised:
+        with pytest.raises(SettingsError) as raised:
             async with opened({"backends": {"a*": url}}):
                 pass
         assert "hunter2" not in str(raised.value)
         assert str(raised.value).startswith("kv.backends")
         return f"{raised.typename}: {raised.value}"
 
-    monkeypatch.setattr("microos._kernel.engines.STARTUP_TIMEOUT", 0.0)
     assert "the server rejected" in await failure(redis_url.replace(PASSWORD, "hunter2"))
     assert "the server rejected" in await failure(redis_url.replace(f":{PASSWORD}@", ""))
     assert "the server rejected" in await failure(redis_url.replace("/0", "/99"))
@@ -277,8 +261,6 @@ async def test_an_unusable_backend_fails_at_startup(
     assert "invalid URL" in await failure("redis://:?hunter2@host")
     assert "invalid URL" in await failure("memcached://ann:hunter2@host")
     assert "to map a name pattern to" in await failure("mongodb://:hunter2@host")
-    for scheme in ("valkey://:hunter2@", "memcached://"):
-        assert "UnavailableError" in await failure(f"{scheme}127.0.0.1:{free_port()}")
     monkeypatch.setitem(sys.modules, "microos.kv._engines.redis", None)
     assert "requires the `redis` extra" in await failure(redis_url)
 

@@ -24,7 +24,8 @@ import trio
 
 from microos.errors import SettingsError, UnavailableError, UncertainError
 from microos.kv._engines.client import open_bucket_backend
-from microos.kv._engines.redis import ACL_COMMANDS, _NotExecutedError, _translate
+from microos.kv._engines.redis import ACL_COMMANDS, _translate
+from microos.kv._engines.redis_connections import NotExecutedError
 from tests.support.app import PATIENCE, SETTINGS
 from tests.support.processes import eventually, free_port, suspend
 from tests.support.servers.caches import Certificates, connect, running_cache, running_redis_cluster
@@ -164,9 +165,8 @@ async def test_a_planned_failover_loses_nothing_and_serves_nothing_stale(
 @pytest.mark.usefixtures("no_pings")
 @pytest.mark.parametrize("fault", ["crash", "silence"])
 async def test_an_unplanned_failover_never_repeats_a_write(
-    fault: str, certificates: Certificates, dns: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    fault: str, certificates: Certificates, dns: dict[str, str]
 ) -> None:
-    monkeypatch.setattr("microos._kernel.engines.STARTUP_TIMEOUT", PATIENCE)
     with running_pair("redis", certificates) as (old, new):
         async with opened({"backend": old.app_url, "timeout": 1.0}) as node:
             load = Load(node.kv.bucket("hits", int))
@@ -323,8 +323,8 @@ def test_a_cluster_node_with_too_many_clients_does_not_blame_the_url() -> None:
         backend.close()
 
 
-async def startup_error(url: str, kind: type[Exception] = SettingsError) -> str:
-    with pytest.raises(kind) as raised:
+async def startup_error(url: str) -> str:
+    with pytest.raises(SettingsError) as raised:
         async with opened({"backend": url}):
             pass
     message = str(raised.value)
@@ -334,9 +334,8 @@ async def startup_error(url: str, kind: type[Exception] = SettingsError) -> str:
 
 
 async def test_bad_credentials_and_certificates_fail_at_startup(
-    single: Instance, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+    single: Instance, certificates: Certificates
 ) -> None:
-    monkeypatch.setattr("microos._kernel.engines.STARTUP_TIMEOUT", 0.0)
     url = single.app_url
     without_ca = url.partition("?")[0]
 
@@ -359,14 +358,16 @@ async def test_bad_credentials_and_certificates_fail_at_startup(
     }.items():
         assert problem in await startup_error(bad_url)
     plaintext = without_ca.replace("rediss:", "redis:")
-    assert "must start with rediss://" in await startup_error(plaintext, UnavailableError)
+    async with opened({"backend": plaintext}) as node:  # To a client, this looks like an outage.
+        with pytest.raises(UnavailableError, match="must start with rediss://"):
+            await node.kv.bucket("carts").get("ann")
 
 
 def test_a_password_that_the_server_quotes_is_not_repeated(single: Instance) -> None:
     with pytest.raises(redis.ResponseError, match=APP_PASSWORD) as raised:
         single.admin.execute_command("RENAMED-AUTH", "app", APP_PASSWORD)
 
-    assert APP_PASSWORD not in str(_NotExecutedError(raised.value))
+    assert APP_PASSWORD not in str(NotExecutedError(raised.value))
 
 
 async def test_the_documented_acl_is_sufficient_and_minimal(single: Instance) -> None:

@@ -1,0 +1,125 @@
+"""A durable bucket only answers where its keys are, whatever the settings say."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import microos
+from microos.errors import RejectedError, UnavailableError
+from microos.kv._engines.move import BucketMove
+from tests.support.app import PATIENCE
+from tests.support.servers.caches import private
+from tests.unit.kv.engines.nodes import admin, opened
+
+pytestmark = pytest.mark.srv
+
+STOCK = {"book": 40, "lamp": 7, "pen": 99}
+
+
+@asynccontextmanager
+async def before_and_after(engine: str) -> AsyncIterator[tuple[microos.Node, microos.Node]]:
+    """Return two members of a cluster, of which only the second has the engine in its settings."""
+    async with opened({}) as old, opened({"backend": private(engine)}, seeds=[old.address]) as new:
+        yield old, new
+
+
+def stock(node: microos.Node, durable: bool = True) -> Any:
+    return node.kv.bucket("stock", int, durable=durable)
+
+
+async def assert_refuses(bucket: Any, advice: str) -> None:
+    operations: list[Callable[[], Awaitable[object]]] = [
+        lambda: bucket.get("book"),
+        lambda: bucket.get_many(["book"]),
+        lambda: bucket.put("book", 1),
+        lambda: bucket.incr("book"),
+        lambda: bucket.update("book", lambda left: left - 1, initial=100),
+        lambda: bucket.delete("book"),
+        bucket.list_keys,
+    ]
+    for operation in operations:
+        with pytest.raises(UnavailableError, match=advice):
+            await operation()
+
+
+async def test_only_the_side_that_has_the_keys_answers(redis_url: str) -> None:
+    async with before_and_after(redis_url) as (old, new):
+        await stock(old).put_many(STOCK)
+        for durable in (True, False):
+            await assert_refuses(stock(new, durable), "run `microos kv move stock engine`")
+
+        await admin(new, "kv.move", bucket="stock", destination="engine")
+        assert await stock(new).get_many(STOCK) == STOCK
+        await assert_refuses(stock(old), "its keys are on redis")
+
+        await admin(new, "kv.move", bucket="stock", destination="cluster")
+        assert await stock(old).get_many(STOCK) == STOCK
+        await assert_refuses(stock(new), "still in the cluster")
+
+
+async def test_neither_side_answers_after_an_interrupted_move(
+    redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos.kv._engines.move.BATCH_SIZE", 1)
+    async with before_and_after(redis_url) as (old, new):
+        await stock(old).put_many(STOCK)
+        move_batch = BucketMove.move_batch
+
+        async def move_only_one(move: BucketMove) -> bool:
+            await move_batch(move)
+            raise UnavailableError("interrupted")
+
+        with monkeypatch.context() as patch, pytest.raises(UnavailableError, match="interrupted"):
+            patch.setattr(BucketMove, "move_batch", move_only_one)
+            await admin(new, "kv.move", bucket="stock", destination="engine")
+        for node in (old, new):
+            await assert_refuses(stock(node), "in both the cluster and redis")
+
+        await admin(new, "kv.move", bucket="stock", destination="engine")
+        assert await stock(new).get_many(STOCK) == STOCK
+
+
+async def test_a_bucket_that_began_on_an_engine_is_missed_after_a_restart_without_it(
+    redis_url: str, memcached_url: str, tmp_path: Path
+) -> None:
+    async with opened({"backend": private(redis_url)}, data_dir=tmp_path) as node:
+        await stock(node).put_many(STOCK)
+    async with opened({"backend": private(memcached_url)}, data_dir=tmp_path) as node:
+        await assert_refuses(stock(node, durable=False), "its keys are on redis")
+        with pytest.raises(RejectedError, match="first move them to the cluster"):
+            await admin(node, "kv.move", bucket="stock", destination="engine")
+
+    async with opened({}, data_dir=tmp_path) as node:
+        await assert_refuses(stock(node), "`microos kv move stock cluster --discard`")
+        await admin(node, "kv.move", bucket="stock", destination="cluster", discard=True)
+        assert await stock(node).incr("book") == 1
+
+
+async def test_an_empty_bucket_needs_no_move(redis_url: str) -> None:
+    async with before_and_after(redis_url) as (old, new):
+        await stock(old).put("book", 1)
+        await stock(old).delete("book")
+        assert await stock(new).incr("book") == 1
+
+
+async def test_the_engine_s_keys_can_be_kept_after_restoring_a_backup_from_before_the_move(
+    redis_url: str,
+) -> None:
+    async with before_and_after(redis_url) as (old, new):
+        await stock(old).put_many(STOCK)
+        backup = await old.backup()
+        await admin(new, "kv.move", bucket="stock", destination="engine")
+        await stock(new).incr("book", -1)
+
+        await old.restore(backup)
+        await new.wait_ready(PATIENCE)
+        await new.kv.durable_usage(timeout=PATIENCE)
+        await assert_refuses(stock(new), "`microos kv move stock engine --discard`")
+        await admin(new, "kv.move", bucket="stock", destination="engine", discard=True)
+        assert await stock(new).get("book") == 39
+        assert (await new.kv.durable_usage()).keys == 0
