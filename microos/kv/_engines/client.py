@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from math import inf
 from queue import Empty, SimpleQueue
 from random import Random
@@ -395,6 +395,7 @@ def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterato
     )
 
 
+@lru_cache(1024)
 def _prefix_of(bucket: str) -> bytes:
     """Return the start of a bucket's names, which have the conventional form `BUCKET:KEY`."""
     return bucket.encode().replace(b"%", b"%25").replace(b":", b"%3A") + b":"

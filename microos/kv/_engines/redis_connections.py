@@ -13,6 +13,7 @@ current pipeline, because closing it would leave the outcome of its writes unkno
 
 from __future__ import annotations
 
+import select
 import socket
 import ssl
 import threading
@@ -58,12 +59,17 @@ class _DeadlineSocket:
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
-        self.fileno = sock.fileno
+        self.settimeout = sock.settimeout  # Faster than `__getattr__`.
+        self._poll = select.poll()
+        self._poll.register(sock, select.POLLIN)
         self.deadline: float | None = None
         """A time of `time.monotonic`, or None to leave the socket's timeout alone."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sock, name)
+
+    def is_readable(self) -> bool:
+        return bool(self._poll.poll(0))
 
     def _until_deadline(self) -> socket.socket:
         if self.deadline is not None:
@@ -112,10 +118,8 @@ class RedisConnection(redis.Connection):
 
     def is_reusable(self) -> bool:
         """Return whether an idle connection is current, and the server hasn't closed it."""
-        try:
-            return not self.is_retired and not self.can_read()
-        except (redis.RedisError, OSError):
-            return False
+        sock: Any = self._sock
+        return not self.is_retired and sock is not None and not sock.is_readable()
 
     def run_until(self, command: Command, deadline: float) -> Any:
         """Return the reply to a command, which may be an exception, by a `time.monotonic` time."""
@@ -132,7 +136,7 @@ class RedisConnection(redis.Connection):
         """Send commands. If that fails, `receive_pipeline` reports it."""
         self.failure = None
         try:
-            self.send_packed_command(self.pack_commands(commands))  # type: ignore[no-untyped-call]
+            self.send_packed_command([_pack(commands)], check_health=False)  # type: ignore[no-untyped-call]
         except redis.RedisError as error:
             self.failure = error
 
@@ -156,6 +160,17 @@ class RedisConnection(redis.Connection):
                     replies.append(NotExecutedError(error))
                 replies += [error] * (count - len(replies))
         return replies
+
+
+def _pack(commands: Sequence[Command]) -> bytes:
+    """Encode commands as arrays of strings. redis-py's encoder took a fifth of a round trip."""
+    parts = []
+    for command in commands:
+        parts.append(b"*%d\r\n" % len(command))
+        for argument in command:
+            data = argument if isinstance(argument, bytes) else str(argument).encode()
+            parts.append(b"$%d\r\n%b\r\n" % (len(data), data))
+    return b"".join(parts)
 
 
 class _RedisTlsConnection(redis.SSLConnection, RedisConnection):

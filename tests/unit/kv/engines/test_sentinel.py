@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+from redis.exceptions import ConnectionError as RedisConnectionError
 
 from microos.errors import RejectedError, SettingsError
 from tests.support.processes import eventually, free_port, suspend
@@ -90,6 +91,12 @@ def deployed(password: str = "", tls: Certificates | None = None) -> Iterator[De
         yield Deployment(primary, replica, sentinels, url)
 
 
+def is_primary(server: Server) -> bool:
+    with suppress(RedisConnectionError):  # A promotion closes all connections.
+        return bool(ask(server, "INFO")["role"] == "master")
+    return False
+
+
 def knows_the_others(sentinel: Server) -> bool:
     sentinels = ask(sentinel, "SENTINEL", "SENTINELS", "main")
     return len(sentinels) == 2 and len(ask(sentinel, "SENTINEL", "REPLICAS", "main")) == 1
@@ -112,7 +119,7 @@ async def test_a_failover_is_followed_although_a_sentinel_fails_with_the_primary
                         server.stop()
                     else:
                         suspend(server.process.pid)
-                await until(lambda: ask(redis.replica, "INFO")["role"] == "master")
+                await until(partial(is_primary, redis.replica))
             await load.check(may_lose=True)
 
         async with opened({"backend": redis.url}) as node:
@@ -125,7 +132,7 @@ async def test_a_sentinel_that_was_cut_off_with_the_old_primary_is_not_believed(
         stale, *others = redis.sentinels
         for server in (redis.primary, stale):
             server.stop()
-        await until(lambda: ask(redis.replica, "INFO")["role"] == "master")
+        await until(partial(is_primary, redis.replica))
         for sentinel in others:
             await until(partial(names_as_primary, sentinel, redis.replica))
         with running_cache("redis") as old, running_sentinel(old, "", None) as lonely:
