@@ -1,8 +1,11 @@
-"""Compare buckets on Redis, Redis Cluster and memcached with their client libraries used directly.
+"""Compare buckets on each external engine with its client library used directly.
 
 Both sides run 64 asyncio tasks, store the same pydantic model on the same server, and validate it
 on every read. Ours is a client of a one-member cluster. pymemcache only blocks, so it is measured
 both in a thread pool and inline, where it blocks the event loop and has one operation in flight.
+
+With PostgreSQL, both sides run 50 tasks, and the server syncs every commit. psycopg has a pool, and
+runs one prepared statement per operation in autocommit mode, on a table with a primary key.
 """
 
 from __future__ import annotations
@@ -26,12 +29,15 @@ sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 from _harness import (
     Claim,
     Comparison,
+    Options,
     Side,
     Work,
     free_ports,
     machine,
     measure,
-    run,
+    parse_options,
+    publish,
+    report_progress,
     running,
     serve_rounds_with_asyncio,
     worker,
@@ -39,18 +45,27 @@ from _harness import (
 from kv_vs_peers import _start_redis_cluster, _wait_for_redis
 from pydantic import BaseModel
 
+from tests.support.servers import databases
 from tests.support.servers.programs import extend_path
 
 IN_FLIGHT = 64
+IN_FLIGHT_POSTGRESQL = 50
+POOL_SIZE = 20
 KEYS = [f"cart-{number}" for number in range(1024)]
 
 PEERS = {
     "redis": ["redis-py"],
     "cluster": ["redis-py-cluster"],
     "memcached": ["pymemcache-threads", "pymemcache-inline"],
+    "postgresql": ["psycopg-pool"],
 }
 CLAIMS = [
-    Claim(f"{engine}.{operation}", f"{engine} {operation}", f"{peer} {operation}", IN_FLIGHT)
+    Claim(
+        f"{engine}.{operation}",
+        f"{engine} {operation}",
+        f"{peer} {operation}",
+        IN_FLIGHT_POSTGRESQL if engine == "postgresql" else IN_FLIGHT,
+    )
     for engine, peers in PEERS.items()
     for operation in ("get", "put", "incr")
     for peer in peers
@@ -77,6 +92,37 @@ async def open_ours(stack: AsyncExitStack, url: str) -> dict[str, Any]:
     )
     carts, hits = node.kv.bucket("carts", Cart, evict=True), node.kv.bucket("hits", int, evict=True)
     return {"get": carts.get, "put": lambda key: carts.put(key, CART), "incr": hits.incr}
+
+
+async def open_psycopg(stack: AsyncExitStack, url: str) -> dict[str, Any]:
+    from psycopg_pool import AsyncConnectionPool
+
+    pool = AsyncConnectionPool(url, min_size=POOL_SIZE, kwargs={"autocommit": True}, open=False)
+    await stack.enter_async_context(pool)
+    await pool.wait()
+
+    async def query(statement: str, *parameters: object) -> Any:
+        async with pool.connection() as connection:
+            cursor = await connection.execute(statement, parameters)
+            return await cursor.fetchone() if cursor.rownumber is not None else None
+
+    await query("CREATE TABLE carts (key text PRIMARY KEY, value text)")
+    await query("CREATE TABLE hits (key text PRIMARY KEY, value bigint)")
+    put = "INSERT INTO carts VALUES (%s, %s) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+    incr = (
+        "INSERT INTO hits VALUES (%s, 1) ON CONFLICT (key) DO UPDATE SET value = hits.value + 1 "
+        "RETURNING value"
+    )
+
+    async def get_cart(key: str) -> Cart:
+        (value,) = await query("SELECT value FROM carts WHERE key = %s", key)
+        return Cart.model_validate_json(value)
+
+    return {
+        "get": get_cart,
+        "put": lambda key: query(put, key, CART.model_dump_json()),
+        "incr": lambda key: query(incr, key),
+    }
 
 
 def open_peer(name: str, url: str) -> dict[str, Any]:
@@ -128,13 +174,18 @@ async def generate_load(name: str, url: str) -> None:
         print(f"CPU {name} {operation}: {cost:.0f} µs", file=sys.stderr, flush=True)
 
     async with AsyncExitStack() as stack:
-        operations = await open_ours(stack, url) if name in PEERS else open_peer(name, url)
+        if name in PEERS:
+            operations = await open_ours(stack, url)
+        elif name == "psycopg-pool":
+            operations = await open_psycopg(stack, url)
+        else:
+            operations = open_peer(name, url)
         for key in KEYS:
             await operations["put"](key)
         await serve_rounds_with_asyncio(setup)
 
 
-def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> list[Comparison]:
+def benchmark(claims: list[Claim], options: Options) -> list[Comparison]:
     with tempfile.TemporaryDirectory(prefix="microos-bench-") as path, ExitStack() as stack:
         folder, (redis, memcached) = Path(path), free_ports(2)
         command = ["memcached", "-l", "127.0.0.1", "-u", getpass.getuser(), "-p", str(memcached)]
@@ -146,17 +197,21 @@ def benchmark(rounds: int, seconds: float, report: Callable[[str], None]) -> lis
             "redis": f"redis://127.0.0.1:{redis}",
             "cluster": f"redis://127.0.0.1:{_start_redis_cluster(stack, folder)}",
             "memcached": f"memcached://127.0.0.1:{memcached}?evict=true",
+            "postgresql": stack.enter_context(databases.running("postgresql", "--fsync=on")).url,
         }
         sides: dict[str, Side] = {}
+        needed = {side for claim in claims for side in (claim.ours, claim.peer)}
         names = [(name, engine) for engine, peers in PEERS.items() for name in (engine, *peers)]
+        names = [(name, engine) for name, engine in names if name in {s.split()[0] for s in needed}]
         for name, engine in names:
             process = worker(stack, folder, __file__, name, urls[engine])
             for operation in ("get", "put", "incr"):
                 sides[f"{name} {operation}"] = process.for_operation(operation)
-        found = measure(CLAIMS, sides, rounds, seconds, report)
+        sides = {name: side for name, side in sides.items() if name in needed}
+        found = measure(claims, sides, options.rounds, options.seconds)
         for name, _ in names:
             lines = (folder / name / "log").read_text().splitlines()
-            report("   ".join([line for line in lines if line.startswith("CPU")][-3:]))
+            report_progress("   ".join([line for line in lines if line.startswith("CPU")][-3:]))
         return found
 
 
@@ -168,8 +223,12 @@ def main() -> int:
     if not (shutil.which("redis-server") and shutil.which("memcached")):
         print("needs redis-server, memcached and pip install --group bench", file=sys.stderr)
         return 1
-    about = machine(*(f"{name} {version(name)}" for name in ("redis", "hiredis", "pymemcache")))
-    return run(__doc__.splitlines()[0], "bucket_engines.txt", about, benchmark, seconds=0.8)
+    options = parse_options(__doc__.splitlines()[0], 0.8, [claim.name for claim in CLAIMS])
+    claims = [claim for claim in CLAIMS if claim.name in options.selected]
+    libraries = ("redis", "hiredis", "pymemcache", "psycopg")
+    about = machine(*(f"{name} {version(name)}" for name in libraries))
+    publish(benchmark(claims, options), options, about, "bucket_engines.txt", CLAIMS)
+    return 0
 
 
 if __name__ == "__main__":

@@ -25,6 +25,15 @@ from microos.errors import MicroosError, UnavailableError, UncertainError
 # those of OpenSSL, urllib3 and libpq.
 _UNTRUSTED_CERTIFICATE = r"certificate verify failed|hostname \S+ doesn't match|not match host name"
 
+# libpq doesn't report the SQLSTATE of a failed login either.
+_REJECTED_LOGIN = (
+    r"authentication failed|no password supplied|pg_hba\.conf"
+    r"|FATAL: (?:(?!FATAL).){0,300}(does not exist|permi)"  # The lookahead prevents rescanning.
+    r"|root certificate file|but SSL was required|SSL is required but"
+    r"|no such (database|user)"  # From PgBouncer.
+    r"|invalid \w+ value|bad value for connect_timeout|could not match \d+ port"
+)
+
 
 def connection_error(server: str, cause: object, may_have_written: bool = False) -> MicroosError:
     """Return the error for an operation that `server` neither completed nor rejected."""
@@ -43,3 +52,8 @@ def connection_error(server: str, cause: object, may_have_written: bool = False)
 def is_untrusted_certificate(error: object) -> bool:
     """Return whether a connection failed because the server's certificate couldn't be verified."""
     return re.search(_UNTRUSTED_CERTIFICATE, str(error)) is not None
+
+
+def is_rejected_login(error: object) -> bool:
+    """Return whether a SQL driver failed to connect because of the URL, and not an outage."""
+    return is_untrusted_certificate(error) or re.search(_REJECTED_LOGIN, str(error)) is not None

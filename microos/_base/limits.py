@@ -651,6 +651,9 @@ KV_ENGINE_QUEUE_MAX = 65_536
 KV_ENGINE_PAGE = 250_000
 """The number of keys that a scan collects in one pass over an engine."""
 
+KV_ENGINE_INDEX_PAGE = 2000
+"""The number of keys that a scan fetches at a time from an engine that keeps them in order."""
+
 KV_ENGINE_BUCKETS_MAX = 8192
 """The number of bucket names after which a listing of an engine's buckets collects no more."""
 

@@ -40,3 +40,11 @@ def redact_url(url: str) -> str:
             url += f"@{tail}"
     base, mark, _ = url.partition("?")
     return f"{base}?{REDACTED}" if mark else base
+
+
+def engine_kind(url: str) -> str:
+    """Return the protocol that an engine's URL names, regardless of TLS, aliases and drivers."""
+    scheme = url.partition(":")[0]
+    if scheme.startswith(("redis", "valkey")):
+        return "redis"
+    return "postgresql" if scheme.startswith("postgres") else scheme.removesuffix("s")

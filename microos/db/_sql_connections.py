@@ -14,7 +14,6 @@ finds its server read-only, so that the host name is resolved again and leads to
 from __future__ import annotations
 
 import os
-import re
 import select
 import sys
 import threading
@@ -23,7 +22,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from inspect import signature
 from typing import Any
 
-from microos._base.engine_errors import is_untrusted_certificate
+from microos._base.engine_errors import is_rejected_login
 from microos._base.extras import missing_extra
 from microos.errors import (
     MicroosError,
@@ -123,13 +122,6 @@ MISCONFIGURED = {
     "SQLITE_NOTADB",
 }
 """The URL is at fault."""
-
-MISCONFIGURED_TEXT = (
-    r"authentication failed|no password supplied|pg_hba\.conf"
-    r"|FATAL: (?:(?!FATAL).){0,300}(does not exist|permi)"  # The lookahead prevents rescanning.
-    r"|root certificate file|but SSL was required|SSL is required but"
-)
-"""The same, where there is no code to tell. libpq doesn't report the SQLSTATE of a failed login."""
 
 NOT_COMMITTED = {"SQLITE_BUSY", "SQLITE_FULL"}
 """The only failures of a commit that are definite. After a failed fsync, it may yet be on disk."""
@@ -339,7 +331,7 @@ class SQLConnections:
             return True
         if not isinstance(error, self.driver.OperationalError):
             return False
-        return is_untrusted_certificate(error) or bool(re.search(MISCONFIGURED_TEXT, str(error)))
+        return is_rejected_login(error)
 
     def close(self) -> None:
         """Close the idle connections now, and the others when they are returned.

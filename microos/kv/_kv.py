@@ -145,7 +145,7 @@ class Kv(Handle):
         bucket that already contains in-memory keys. They raise `RejectedError` with the reason
         `no_data_dir` if the bucket is durable but the voters have no data directory.
 
-        If the `kv.backend` or `kv.backends` setting assigns the name to Redis or memcached, the
+        If the `kv.backend` or `kv.backends` setting assigns the name to an external engine, the
         bucket is stored there. Operations on a durable bucket then raise `RejectedError` with the
         reason `not_durable` unless the server persists every write. If the server evicts keys,
         writes raise it with the reason `may_evict` unless `evict` is true or the URL says

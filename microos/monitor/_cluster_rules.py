@@ -11,6 +11,7 @@ from typing import NamedTuple
 from microos._base import limits
 from microos._base.telemetry.log_record import LogRecord
 from microos._base.types import is_loopback_host, region_of
+from microos._base.urls import engine_kind
 from microos.event._log.local import disk_reserve
 from microos.monitor._findings import UNKNOWN_TIME, Finding, Level, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
@@ -328,7 +329,7 @@ def _check_backends(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _describe_backends(node: NodeSnapshot) -> str:
     """Return a description that is the same for all nodes with equivalent backend settings."""
     choices = {
-        f"`{setting}` is {_engine_kind(url)}"
+        f"`{setting}` is {engine_kind(url)}"
         for setting, url, *_ in node.symptoms.engines
         if setting.startswith(("event.", "kv."))
     }
@@ -337,12 +338,6 @@ def _describe_backends(node: NodeSnapshot) -> str:
         for pattern in node.symptoms.embedded_buckets:
             choices.add(f"`kv.backends[{pattern!r}]` is cluster")
     return " and ".join(sorted(choices)) or "no backend is set"
-
-
-def _engine_kind(url: str) -> str:
-    """Return the protocol that a URL names, regardless of TLS and of Valkey's own schemes."""
-    scheme = url.partition(":")[0]
-    return "redis" if scheme.startswith(("redis", "valkey")) else scheme.removesuffix("s")
 
 
 def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:

@@ -31,10 +31,11 @@ class KvSettings(Section, frozen=True, kw_only=True):
     """The default timeout for KV store operations, in seconds."""
 
     backend: _KvBackend = ""
-    """The engine that stores all buckets: `redis://HOST:PORT/0` for Redis, Valkey or any node of a
-    Redis Cluster, `rediss://` for TLS, or `memcached://HOST:PORT`. This requires the `redis` or
-    `memcached` extra, and must be the same on all nodes. If empty or `cluster`, buckets are stored
-    in the cluster. The URL is never printed, because it may contain a password.
+    """The engine that stores all buckets: `postgresql://USER:PASSWORD@HOST:PORT/DATABASE`,
+    `redis://HOST:PORT/0` for Redis, Valkey or any node of a
+    Redis Cluster, `rediss://` for TLS, or `memcached://HOST:PORT`. This requires the `postgresql`,
+    `redis` or `memcached` extra, and must be the same on all nodes. If empty or `cluster`, buckets
+    are stored in the cluster. The URL is never printed, because it may contain a password.
     """
 
     backends: _KvBackends = ()
@@ -105,8 +106,8 @@ class KvSettings(Section, frozen=True, kw_only=True):
 
 def validate_kv(kv: KvSettings) -> Iterator[str]:
     """Yield an error for each malformed backend, and if `drop_grace` is too short."""
-    syntax = r"(rediss?|valkeys?|memcached)://.+|cluster"
-    expected = "redis://HOST:PORT/0, rediss://…, memcached://HOST:PORT or `cluster`"
+    syntax = r"(rediss?|valkeys?|memcached|postgres(ql)?(\+\w+)?)://.+|cluster"
+    expected = "postgresql://…, redis://HOST:PORT/0, rediss://…, memcached://HOST:PORT or `cluster`"
     if kv.backend and not re.fullmatch(syntax, kv.backend):
         yield f"kv.backend: expected {expected}"
     for number, item in enumerate(kv.backends, 1):

@@ -73,6 +73,7 @@ EXEMPT = {
     "_kernel/engines.py": ("_ping", "pings real servers in threads"),
     "kv/_engines/client.py": ("*", "clients of real servers"),
     "kv/_engines/redis.py": ("*", "clients of real servers"),
+    "kv/_engines/postgresql.py": ("*", "clients of real servers"),
     "kv/_engines/memcached.py": ("*", "clients of real servers"),
     "db/_backend.py": ("*", "the type of times; it reads no clock"),
     "db/_fields.py": ("*", "converts times; it reads no clock"),

@@ -34,7 +34,7 @@ from microos.router import Policy
 from tests.support import processes
 from tests.support.app import PATIENCE, SETTINGS
 from tests.support.servers.caches import connect, running_cache
-from tests.support.servers.databases import PASSWORD, USER, Server, running
+from tests.support.servers.databases import PASSWORD, USER, Server, running, running_pgbouncer
 from tests.support.servers.tcp_proxy import TcpProxy
 from tests.support.servers.unauthorized import unauthorized_server
 
@@ -119,7 +119,8 @@ class Topic(Engine):
 
 @contextmanager
 def opened(url: str) -> Iterator[Table | Bucket | Topic]:
-    is_bucket = url.startswith(("redis", "memcached"))
+    # PostgreSQL can hold either, so these tests use its shorter scheme for buckets.
+    is_bucket = url.startswith(("redis", "memcached", "postgres:"))
     is_topic = url.startswith("kafka")
     settings = SETTINGS
     if is_bucket:
@@ -373,6 +374,17 @@ def redis(name: str, request: pytest.FixtureRequest) -> Setup:
         yield server.url, faults
 
 
+def postgresql_buckets(name: str, request: pytest.FixtureRequest) -> Setup:
+    with running("postgresql") as server, ExitStack() as stack:
+        url = server.url
+        if name == "pgbouncer":
+            url = stack.enter_context(running_pgbouncer(url, "server_login_retry = 1")).url
+        faults: list[Fault] = [
+            partial(fault, server) for fault in (hung, killed, restarted_as_standby)
+        ]
+        yield url.replace("postgresql:", "postgres:"), faults
+
+
 def memcached(name: str, request: pytest.FixtureRequest) -> Setup:
     with running_cache(name) as server:
         yield server.url, [partial(hung, server), partial(killed, server)]
@@ -393,6 +405,8 @@ SETUPS = {
     "redis": redis,
     "valkey": redis,
     "memcached": memcached,
+    "postgresql_buckets": postgresql_buckets,
+    "pgbouncer": postgresql_buckets,
     "kafka": kafka,
 }
 

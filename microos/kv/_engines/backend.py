@@ -1,4 +1,4 @@
-"""What a Redis or memcached adapter provides: blocking operations on batches of keys.
+"""What an engine's adapter provides: blocking operations on batches of keys.
 
 An adapter never repeats a write that the server may have applied. It reports each operation's
 outcome separately, because a batch combines the operations of unrelated callers.
@@ -7,7 +7,7 @@ outcome separately, because a batch combines the operations of unrelated callers
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -34,6 +34,8 @@ class BackendWrite(msgspec.Struct, frozen=True):
     """
     keeps_expiry: bool = False
     """Whether an increment applies `ttl_ms` only if the counter has no TTL yet."""
+    is_durable: bool = False
+    """Whether the key belongs to a durable bucket."""
 
 
 BackendOperation = bytes | BackendWrite
@@ -52,6 +54,8 @@ class BucketBackend(Protocol):
     """Whether the engine evicts values when it is short of memory."""
     accepts_eviction: bool
     """Whether the URL permits that even for buckets without `evict=True`."""
+    batches_max: int | None = None
+    """How many batches the workers may run concurrently, if connections are scarce."""
 
     def ping(self) -> None:
         """Check the engine as `EngineMonitor.add` describes, and update the attributes."""
@@ -59,8 +63,23 @@ class BucketBackend(Protocol):
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
         """Run independent operations in any order, and return their results in the given order."""
 
+    def close(self) -> None:
+        """Close the idle connections."""
+
+
+class UnorderedBackend(BucketBackend, Protocol):
+    """An engine that can only list its keys in a pass over all of them."""
+
     def scan(self, prefix: bytes) -> Iterator[Sequence[bytes]]:
         """Yield batches of the names that start with `prefix`, unordered and with duplicates."""
 
-    def close(self) -> None:
-        """Close the idle connections."""
+
+@runtime_checkable
+class OrderedBackend(BucketBackend, Protocol):
+    """An engine with an index of its keys."""
+
+    def list_names(self, prefix: bytes, after: bytes, limit: int) -> list[bytes]:
+        """Return the first names that start with `prefix` and are greater than `after`."""
+
+    def list_buckets(self, limit: int) -> list[bytes]:
+        """Return the distinct parts of the names before their first colon."""

@@ -327,7 +327,7 @@ class EngineBucket(Bucket[T]):
         self._check("kv.read")
         request = EngineScan(self.name, self._is_durable, prefix, after)
         keys = await self._run("scan", request, wait)
-        return ScanPage(keys, len(keys) < limits.KV_ENGINE_PAGE)
+        return ScanPage(keys, len(keys) < self._engine_client.page_size)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         request = EngineRead(self.name, self._is_durable, (key,))

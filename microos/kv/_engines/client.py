@@ -30,6 +30,7 @@ import trio
 
 from microos._base import limits
 from microos._base.extras import missing_extra
+from microos._base.urls import engine_kind
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.scheduler import Scheduler, Waiter
 from microos._kernel.kernel import Kernel
@@ -45,7 +46,8 @@ from microos.kv._engines.backend import (
     BackendOperation,
     BackendResult,
     BackendWrite,
-    BucketBackend,
+    OrderedBackend,
+    UnorderedBackend,
 )
 from microos.kv._memory.coordinator import stopped_error
 from microos.settings import Settings
@@ -132,6 +134,10 @@ class EngineClient:
         self._kernel = kernel
         self._setting = setting
         self.backend = open_bucket_backend(setting, url, kernel.settings)
+        self.page_size = limits.KV_ENGINE_PAGE
+        """The number of keys on each page of a scan but the last."""
+        if isinstance(self.backend, OrderedBackend):
+            self.page_size = min(self.page_size, limits.KV_ENGINE_INDEX_PAGE)
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._scans: SimpleQueue[_Job | None] = SimpleQueue()
         self._listing: tuple[list[bytes], float] = ([], -inf)
@@ -140,13 +146,14 @@ class EngineClient:
         kernel.tasks.on_start(self._run_workers)
 
     async def _run_workers(self) -> None:
+        workers = self.backend.batches_max or WORKERS
         try:
-            for work in [self._work] * WORKERS + [self._work_on_scans] * SCAN_WORKERS:
+            for work in [self._work] * workers + [self._work_on_scans] * SCAN_WORKERS:
                 threading.Thread(target=work, name="microos-kv-engine", daemon=True).start()
             await trio.sleep_forever()
         finally:
             self._is_closed = True
-            for queue in [self._jobs] * WORKERS + [self._scans] * SCAN_WORKERS:
+            for queue in [self._jobs] * workers + [self._scans] * SCAN_WORKERS:
                 queue.put(None)
 
     async def run(
@@ -219,7 +226,8 @@ class EngineClient:
             raise RejectedError(
                 f"bucket {bucket!r} is durable, but {self._setting} may lose its data: "
                 f"{volatility}. Keep the bucket in the cluster with kv.backends, or add "
-                "`?durable=true` to a Redis URL to accept the server's persistence as it is",
+                "`?durable=true` to a Redis or PostgreSQL URL to accept the server's persistence "
+                "as it is",
                 reason="not_durable",
             )
 
@@ -292,9 +300,15 @@ class EngineClient:
         self.backend.close()
 
     def _scan(self, job: _Job) -> list[bytes]:
-        """Return a page of keys. Engines list keys in no order, so each page takes a full pass."""
+        """Return a page of keys."""
         request: EngineScan = job.request
         bucket_prefix = _prefix_of(request.bucket)
+        if isinstance(self.backend, OrderedBackend):
+            prefix, after = bucket_prefix + request.prefix, bucket_prefix + request.after
+            page = self.backend.list_names(prefix, after, self.page_size)
+            return [name.removeprefix(bucket_prefix) for name in page]
+
+        # The other engines list keys in no order, so each page takes a full pass.
         candidates: set[bytes] = set()
         for names in self.backend.scan(bucket_prefix + request.prefix):
             if job.is_abandoned:
@@ -302,12 +316,15 @@ class EngineClient:
             keys = (name[len(bucket_prefix) :] for name in names)
             candidates.update(key for key in keys if key > request.after)
             # Only the lowest keys can be on the page. Dropping the others bounds memory usage.
-            if len(candidates) > 2 * limits.KV_ENGINE_PAGE:
-                candidates = set(sorted(candidates)[: limits.KV_ENGINE_PAGE])
-        return sorted(candidates)[: limits.KV_ENGINE_PAGE]
+            if len(candidates) > 2 * self.page_size:
+                candidates = set(sorted(candidates)[: self.page_size])
+        return sorted(candidates)[: self.page_size]
 
     def _list_buckets(self) -> list[bytes]:
-        """Finish the pass even if the caller gives up, so that the next caller can reuse it."""
+        if isinstance(self.backend, OrderedBackend):
+            return [*map(unquote_to_bytes, self.backend.list_buckets(limits.KV_ENGINE_BUCKETS_MAX))]
+
+        # Finish the pass even if the caller gives up, so that the next caller can reuse it.
         last_listing, reusable_until = self._listing
         started_at = time.monotonic()
         if started_at < reusable_until:
@@ -344,7 +361,13 @@ def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterato
     if isinstance(request, EngineRead):
         return (bucket_prefix + key for key in request.keys)
     stamp = (time.time_ns() // 1000).to_bytes(8)
-    options = request.ttl_ms, request.condition, request.amount, request.keeps_expiry
+    options = (
+        request.ttl_ms,
+        request.condition,
+        request.amount,
+        request.keeps_expiry,
+        request.is_durable,
+    )
     return (
         BackendWrite(bucket_prefix + key, value, stamp + random.randbytes(8), *options)
         for key, value in request.values
@@ -356,20 +379,24 @@ def _prefix_of(bucket: str) -> bytes:
     return bucket.encode().replace(b"%", b"%25").replace(b":", b"%3A") + b":"
 
 
-def open_bucket_backend(setting: str, url: str, settings: Settings) -> BucketBackend:
+def open_bucket_backend(
+    setting: str, url: str, settings: Settings
+) -> OrderedBackend | UnorderedBackend:
     # Staging and production must not share their buckets just because they share a server.
     prefix = f"microos:{quote(settings.cluster, safe='')}:kv:"
-    extra = "memcached" if url.startswith("memcached:") else "redis"
+    extra = engine_kind(url)
     kind: Any
     try:
         if extra == "memcached":
             from microos.kv._engines.memcached import MemcachedBackend as kind
+        elif extra == "postgresql":
+            from microos.kv._engines.postgresql import PostgreSQLBackend as kind
         else:
             from microos.kv._engines.redis import RedisBackend as kind
     except ImportError as error:
         raise SettingsError([missing_extra(f"{setting}: this backend", extra)]) from error
     try:
-        backend: BucketBackend = kind(url, settings.kv.timeout, prefix)
+        backend: OrderedBackend | UnorderedBackend = kind(url, settings.kv.timeout, prefix)
     except ValueError:  # The exception's message may contain part of the password.
         raise SettingsError([f"{setting}: invalid URL; expected {kind.syntax}"]) from None
     return backend

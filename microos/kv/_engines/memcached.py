@@ -39,7 +39,7 @@ from microos.kv._engines.backend import (
     COUNTER_MAX,
     BackendOperation,
     BackendResult,
-    BucketBackend,
+    UnorderedBackend,
 )
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import (
@@ -85,7 +85,7 @@ WRITE_SUCCEEDED = (b"STORED\r\n", b"DELETED\r\n")
 WRITE_CONDITION_FAILED = (b"NOT_STORED\r\n", b"EXISTS\r\n", b"NOT_FOUND\r\n")
 
 
-class MemcachedBackend(BucketBackend):
+class MemcachedBackend(UnorderedBackend):
     """A client for one server.
 
     Raises:

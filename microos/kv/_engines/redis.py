@@ -56,7 +56,7 @@ from microos.kv._engines.backend import (
     COUNTER_MAX,
     BackendOperation,
     BackendResult,
-    BucketBackend,
+    UnorderedBackend,
 )
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE, pack_entry, version_to_int
@@ -232,7 +232,7 @@ class _RedisBatch:
             self.redirects[index] = target  # This only applies to the one command.
 
 
-class RedisBackend(BucketBackend):
+class RedisBackend(UnorderedBackend):
     """A client for one server or, if that server belongs to a cluster, for the whole cluster.
 
     Raises:

@@ -15,9 +15,15 @@ class Cart(BaseModel):
     items: list[str]
 
 
+@pytest.fixture(params=["redis_url", "postgresql"])
+def url(request: pytest.FixtureRequest) -> str:
+    return private(request.getfixturevalue(request.param))
+
+
+@pytest.mark.srv
 @pytest.mark.gate
-async def test_application_code_runs_on_redis(app: App, redis_url: str) -> None:
-    kv = {"backend": private(redis_url), "backends": {"local-*": "cluster"}}
+async def test_application_code_runs_on_an_engine(app: App, url: str) -> None:
+    kv = {"backend": url, "backends": {"local-*": "cluster"}}
     app.seeds = []
     member = await app.open(kv=kv, client=False)
     app.seeds = [member.address]

@@ -62,16 +62,21 @@ def project() -> Iterator[None]:
         yield
 
 
+ENGINES = {"redis": "redis_url", "postgresql": "postgresql"}
+"""The fixture that provides each bucket engine's URL."""
+
+
 @pytest.fixture(
-    scope="class", params=["member", "client", pytest.param("redis", marks=pytest.mark.srv)]
+    scope="class",
+    params=["member", "client", *(pytest.param(name, marks=pytest.mark.srv) for name in ENGINES)],
 )
 def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
-    """A member, a client such as a task's child, or a client whose keys are in Redis."""
+    """A member, a client such as a task's child, or a client whose keys are on an engine."""
     with ExitStack() as stack:
         stack.enter_context(patch("microos._node.startup.open.CONNECT_TIMEOUT", TIMEOUT))
         settings = SETTINGS
-        if request.param == "redis":
-            url = private(request.getfixturevalue("redis_url"))
+        if request.param in ENGINES:
+            url = private(request.getfixturevalue(ENGINES[request.param]))
             settings = settings.replace(kv={"backend": url})
         found = stack.enter_context(blocking.open(settings=settings))
         found.wait_ready(TIMEOUT)

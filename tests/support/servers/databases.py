@@ -125,6 +125,29 @@ def postgresql(folder: Path, port: int) -> Server:
 
 
 @contextmanager
+def running_standby(primary: Server) -> Iterator[Server]:
+    """Run a streaming replica of a PostgreSQL server, which `SELECT pg_promote()` takes over."""
+    from psycopg import connect
+
+    with TemporaryDirectory(prefix="microos-standby-") as name:
+        folder, port, postgres = Path(name), free_port(), program("postgres")
+        prefix = UNPRIVILEGED.split() if os.geteuid() == 0 else []
+        command: list[str | Path] = [*prefix, postgres.with_name("pg_basebackup"), "--no-sync"]
+        command += ["-d", primary.url, "-D", folder / "data", "-R", "--checkpoint=fast"]
+        subprocess.run(command, check=True)
+
+        url = primary.url.replace(f":{urlsplit(primary.url).port}/", f":{port}/")
+        command = [*prefix, postgres, "-D", folder / "data", "-h", "127.0.0.1", "-p", str(port)]
+        command += ["-F", "-k", "", "--wal-retrieve-retry-interval=100ms"]
+        server = Server(url, command, lambda: connect(url).close(), folder, signal.SIGINT)
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()
+
+
+@contextmanager
 def running_pgbouncer(database: str, *settings: str) -> Iterator[Server]:
     """Run PgBouncer in transaction mode, in front of the PostgreSQL server with this URL.
 

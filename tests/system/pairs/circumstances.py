@@ -63,6 +63,7 @@ ENGINES: dict[str, Callable[[ExitStack], Engine]] = {
     "valkey": lambda stack: _all_buckets_on(stack.enter_context(running_cache("valkey"))),
     "redis_cluster": lambda stack: _all_buckets_on(*stack.enter_context(running_redis_cluster())),
     "memcached": _memcached,
+    "postgresql_buckets": lambda stack: _all_buckets_on(stack.enter_context(running("postgresql"))),
     "kafka": _kafka,
 }
 """Each starts an engine, which stops when the stack is closed."""

@@ -75,6 +75,7 @@ def test_errors_and_settings_do_not_quote_credentials(rest: str) -> None:
         lambda: OtlpExporter(url)._target,
         lambda: OtlpExporter(f"ftp://{rest}"),
         lambda: open_bucket_backend("kv.backend", f"redis://{rest}", Settings()),
+        lambda: open_bucket_backend("kv.backend", f"postgresql://{rest}", Settings()),
         lambda: open_bucket_backend("kv.backend", f"memcached://{rest}", Settings()),
         lambda: Settings.local(kv={"backends": {"a": f"redis://{rest}"}}).explain(),
         lambda: Settings.load(environment={"MICROOS_KV__BACKENDS": f"redis://{rest}=a"}),

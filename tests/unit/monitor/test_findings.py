@@ -94,15 +94,17 @@ DAMAGES: dict[str, Problem] = {
 
 
 def test_backends_are_compared_by_where_they_store_each_bucket() -> None:
-    def checks(url: str, *embedded: str) -> list[str]:
+    def checks(url: str, *embedded: str, other: str = "redis://one") -> list[str]:
         seen = HEALTHY
         for node in seen.nodes:
-            used, exempt = (url, embedded) if node.name == "a" else ("redis://one", ())
+            used, exempt = (url, embedded) if node.name == "a" else (other, ())
             symptoms = Symptoms(engines=(("kv.backend", used, "", 0.0),), embedded_buckets=exempt)
             seen = changed(node.name, symptoms=symptoms)(seen)
         return [each.check for each in diagnose(seen)]
 
     assert checks("valkeys://two") == []
+    assert checks("postgresql://one") == ["backend_mismatch"]
+    assert checks("postgres://two", other="postgresql+psycopg://one") == []
     assert checks("memcached://one") == checks("redis://one", "stock") == ["backend_mismatch"]
 
 

@@ -1,4 +1,4 @@
-"""Buckets on real Redis, Valkey, Redis Cluster and memcached servers."""
+"""Buckets on real PostgreSQL, Redis, Valkey, Redis Cluster and memcached servers."""
 
 from __future__ import annotations
 
@@ -62,15 +62,20 @@ async def admin(node: microos.Node, name: str, **arguments: Any) -> Any:
     return items[-1] if items else result
 
 
-@pytest.fixture(params=CACHES)
+@pytest.fixture(params=[*(f"{name}_url" for name in CACHES), "postgresql"])
 def url(request: pytest.FixtureRequest) -> str:
-    return private(request.getfixturevalue(f"{request.param}_url"))
+    return private(request.getfixturevalue(request.param))
+
+
+@pytest.fixture(params=["redis_url", "postgresql"])
+def durable_url(request: pytest.FixtureRequest) -> str:
+    return private(request.getfixturevalue(request.param))
 
 
 async def test_buckets_on_an_engine_conform(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KV_ENGINE_PAGE", 128)
     async with opened({"backend": url}) as node:
-        await conform(partial(node.kv.bucket, durable=url.startswith("redis")))
+        await conform(partial(node.kv.bucket, durable=not url.startswith("memcached")))
 
         assert await node.kv.buckets() == ["a:b", "others", "things"]
         assert node.kv.statistics().entries == (await node.kv.durable_usage()).keys == 0
@@ -476,9 +481,9 @@ async def test_buckets_follow_a_resharding_and_a_failover() -> None:
 
 @pytest.mark.parametrize("destination", ["engine", "cluster"])
 async def test_a_move_can_be_repeated_but_fails_for_a_mistyped_bucket(
-    redis_url: str, destination: str
+    durable_url: str, destination: str
 ) -> None:
-    async with opened({"backend": private(redis_url)}) as node:
+    async with opened({"backend": durable_url}) as node:
         await node.kv._buckets.ends_of_move("carts", destination == "engine", False)[0].put(
             "ann", 1
         )
@@ -492,11 +497,11 @@ async def test_a_move_can_be_repeated_but_fails_for_a_mistyped_bucket(
 
 @pytest.mark.parametrize("durable", [False, True])
 async def test_keys_move_in_both_directions_with_their_ttls(
-    redis_url: str, durable: bool, monkeypatch: pytest.MonkeyPatch
+    durable_url: str, durable: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("microos.kv._engines.move.BATCH_SIZE", 40)
     monkeypatch.setattr(limits, "KV_ENGINE_PAGE", 45)
-    async with opened({"backend": private(redis_url)}) as node:
+    async with opened({"backend": durable_url}) as node:
         external, embedded = node.kv._buckets.ends_of_move("carts", False, durable)
         values: dict[Any, int] = {b"\xff%d" % n: n for n in range(50)}
         await embedded.put_many(values)
@@ -561,12 +566,12 @@ async def test_a_move_with_an_unconfirmed_write_asks_to_be_repeated(
         assert await source.get("ann") == 1
 
 
-async def test_doctor_reports_a_durable_bucket_until_it_has_been_moved(redis_url: str) -> None:
+async def test_doctor_reports_a_durable_bucket_until_it_has_been_moved(durable_url: str) -> None:
     async def unmoved() -> list[str]:
         findings = await node.monitor.findings(test_network=True, timeout=PATIENCE)
         return [each.subject for each in findings if each.check == "unmoved_bucket"]
 
-    async with opened({"backends": {"stock": private(redis_url)}}) as node:
+    async with opened({"backends": {"stock": durable_url}}) as node:
         await node.kv._buckets.ends_of_move("stock", False, True)[1].put("book", 1)
         await node.kv.bucket("embedded", durable=True).put("book", 1)
         assert await unmoved() == ["stock"]
@@ -589,8 +594,8 @@ async def test_the_console_lists_the_other_buckets_while_an_engine_is_down(redis
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_child_does_not_use_its_parents_connections(redis_url: str) -> None:
-    settings = SETTINGS.replace(kv={"backend": private(redis_url)})
+def test_a_forked_child_does_not_use_its_parents_connections(durable_url: str) -> None:
+    settings = SETTINGS.replace(kv={"backend": durable_url})
     with blocking.open(settings=settings) as node:
         hits = node.kv.bucket("hits", int)
         hits.incr("k")

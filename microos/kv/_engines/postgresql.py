@@ -1,0 +1,654 @@
+"""The bucket backend for PostgreSQL, which requires the `postgresql` extra.
+
+Every key is a row of one table, and expires by the server's clock. Statements ignore expired rows,
+and the periodic ping deletes them.
+
+The writes of a batch are one transaction, so they share a round trip and a sync of the log. They
+run in the order of their names, which rules out deadlocks between batches. If one of them fails by
+its own fault, the server rolls back all of them, and we send the others again.
+
+Nothing outlives a transaction: no setting, lock or prepared statement. A pooler such as PgBouncer
+may therefore run each one in another session.
+
+This module uses psycopg's binding of libpq instead of its cursors, which can't stop waiting for a
+frozen server, and don't tell which statement of a pipeline has failed.
+
+Source: the PostgreSQL manual, "Pipeline Mode" and "Read Committed Isolation Level".
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import select
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from threading import Lock
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+import msgspec
+import psycopg
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
+from psycopg.pq.abc import PGresult
+
+from microos._base.engine_errors import connection_error, is_rejected_login
+from microos.errors import MicroosError, RejectedError, SettingsError, UnavailableError
+from microos.kv._engines.backend import (
+    COUNTER_MAX,
+    BackendOperation,
+    BackendResult,
+    BackendWrite,
+    OrderedBackend,
+)
+from microos.ring.conditional_write import conflict
+from microos.ring.entry import EXPIRY_MAX, NO_VERSION, pack_entry, version_to_int
+
+_logger = logging.getLogger("microos.kv")
+
+LOCK_TIMEOUT = 1.0
+"""The most seconds that a write waits for a locked row, while the rest of its batch waits too."""
+
+CONNECTION_MAX_AGE = 60.0
+"""Seconds after which a connection is closed. This shrinks the pool after a burst, and leaves a
+server that the host name no longer leads to.
+"""
+
+PURGE_ROWS = 500
+PURGE_DURATION = 1.0
+"""A ping deletes expired rows in transactions of `PURGE_ROWS`, for up to this many seconds."""
+
+CREATE_TABLE = (
+    "CREATE TABLE microos_keys (name bytea PRIMARY KEY, version bytea NOT NULL, value bytea, "
+    "counter bigint, expires timestamptz)",
+    "CREATE INDEX ON microos_keys (expires) WHERE expires IS NOT NULL",
+)
+"""The server can't decode MessagePack, so `counter` repeats a value that it may have to add to.
+An increment then sets `value` to NULL.
+"""
+
+GRANT = "GRANT SELECT, INSERT, UPDATE, DELETE ON microos_keys TO"
+
+INSPECT = """
+SELECT quote_ident(current_user), current_setting('fsync'), relpersistence::text, (
+    SELECT bool_and(has_table_privilege(pg_class.oid, privilege))
+    FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege
+)::text
+FROM (VALUES (to_regclass('microos_keys'))) wanted (id) LEFT JOIN pg_class ON pg_class.oid = id
+"""
+
+# At a stricter level, which may be the database's default, concurrent writes of a key would fail.
+BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
+
+CONFIGURE = """
+SELECT current_setting('transaction_read_only'), set_config('lock_timeout', $1::text, true),
+    CASE WHEN $2 AND current_setting('synchronous_commit') = 'off'
+    THEN set_config('synchronous_commit', 'on', true) END
+"""
+"""Follows `BEGIN`. $1 is the lock timeout in milliseconds, and $2 whether a write is durable."""
+
+_LIVE = "(k.expires IS NULL OR k.expires > now())"
+
+READ = f"""
+SELECT name, version, value, counter, ceil(extract(epoch FROM expires - now()) * 1000)::bigint
+FROM microos_keys k WHERE name = ANY($1::bytea[]) AND {_LIVE}
+"""
+
+SCAN = f"""
+SELECT name FROM microos_keys k WHERE name >= $1 AND name < $2 AND {_LIVE} ORDER BY name LIMIT $3
+"""
+
+# A bucket's names start with `BUCKET:`, so the next bucket is the first name from `BUCKET;` on. $3
+# is the length of our prefix, which has colons of its own.
+_FIRST_BUCKET = f"""
+SELECT substring(name FOR $3::int + position(':' IN substring(name FROM $3::int + 1) || ':') - 1)
+FROM microos_keys k WHERE name >= %s AND name < $2 AND {_LIVE} ORDER BY name LIMIT 1
+"""
+LIST_BUCKETS = f"""
+WITH RECURSIVE buckets (head) AS (
+    ({_FIRST_BUCKET % "$1"})
+    UNION ALL SELECT ({_FIRST_BUCKET % "head || ';'::bytea"}) FROM buckets WHERE head IS NOT NULL
+)
+SELECT head FROM buckets WHERE head IS NOT NULL LIMIT $4
+"""
+
+# The advisory lock, whose number is "microos" in ASCII, lets one process purge at a time.
+PURGE = """
+DELETE FROM microos_keys WHERE name = ANY(ARRAY(
+    SELECT name FROM microos_keys
+    WHERE expires <= now() AND (SELECT pg_try_advisory_xact_lock(30796648304045939))
+    ORDER BY expires LIMIT $1 FOR UPDATE SKIP LOCKED
+))
+"""
+
+# All writes take the same parameters: $1 name, $2 version, $3 value, $4 counter or amount, $5 TTL
+# in milliseconds, $6 whether to keep the expiry, and $7 the required version.
+
+_EXPIRES = "now() + $5 * interval '1 millisecond'"
+_UPSERT = f"""
+INSERT INTO microos_keys AS k (name, version, value, counter, expires)
+VALUES ($1, $2, $3, $4, {_EXPIRES}) ON CONFLICT (name) DO UPDATE
+"""
+
+PUT = f"{_UPSERT} SET version = $2, value = $3, counter = $4, expires = excluded.expires"
+
+# If the key exists, this rewrites it as it is, because only a written row can be returned.
+PUT_IF_ABSENT = f"""{_UPSERT} SET
+    version = CASE WHEN {_LIVE} THEN k.version ELSE $2 END,
+    value = CASE WHEN {_LIVE} THEN k.value ELSE $3 END,
+    counter = CASE WHEN {_LIVE} THEN k.counter ELSE $4 END,
+    expires = CASE WHEN {_LIVE} THEN k.expires ELSE excluded.expires END
+RETURNING nullif(version, $2)
+"""
+
+INCREMENT = f"""{_UPSERT} SET
+    version = $2, value = NULL, counter = $4 + CASE WHEN {_LIVE} THEN k.counter ELSE 0 END,
+    expires = CASE WHEN $6 AND k.expires > now() THEN k.expires ELSE excluded.expires END
+WHERE NOT {_LIVE} OR abs(k.counter) <= {COUNTER_MAX}
+RETURNING counter
+"""
+
+DELETE = "DELETE FROM microos_keys WHERE name = $1"
+
+# Without the lock, `found` would be the version from before a write that we have waited for.
+_IF_VERSION = f"""
+WITH found AS (SELECT version FROM microos_keys k WHERE name = $1 AND {_LIVE} FOR UPDATE),
+written AS (%s AND (SELECT version FROM found) = $7)
+SELECT version FROM found
+"""
+DELETE_IF_VERSION = _IF_VERSION % DELETE
+PUT_IF_VERSION = _IF_VERSION % (
+    "UPDATE microos_keys SET version = $2, value = $3, counter = $4, "
+    f"expires = CASE WHEN $6 THEN expires ELSE {_EXPIRES} END WHERE name = $1"
+)
+
+# The OIDs of the parameters' types, from `pg_type`.
+_BOOL, _BYTEA, _BIGINT, _TEXT = 16, 17, 20, 25
+_WRITE_TYPES = (_BYTEA, _BYTEA, _BYTEA, _BIGINT, _BIGINT, _BOOL, _BYTEA)
+
+# The following are SQLSTATEs, or their first two characters, which name a class.
+_READ_ONLY = "25006"
+_NO_TABLE = "42P01"
+_NOT_ALLOWED = ("42501", "3F000")  # insufficient_privilege, invalid_schema_name
+_LOCKED = ("55P03", "40P01")  # lock_not_available, deadlock_detected
+_BAD_ROW = ("22", "23", "54")  # data_exception, integrity_constraint_violation, a program limit
+
+
+class _Statement(NamedTuple):
+    text: str
+    types: Sequence[int] = ()
+    parameters: Sequence[bytes | None] = ()
+    """In PostgreSQL's binary format."""
+
+
+class _TransactionError(Exception):
+    """A transaction wasn't confirmed.
+
+    Attributes:
+        code: The server's SQLSTATE, if there is one.
+        index: The position of the statement that failed, if it was one of the caller's.
+    """
+
+    def __init__(
+        self, cause: object, code: str = "", index: int | None = None, *, is_uncertain: bool = False
+    ) -> None:
+        super().__init__(" ".join(str(cause).split()))  # libpq's messages have several lines.
+        self.code = code
+        self.index = index
+        self.is_uncertain = is_uncertain
+
+
+class PostgreSQLBackend(OrderedBackend):
+    """A client for the primary among the hosts of a URL.
+
+    Raises:
+        ValueError: If the URL is invalid.
+    """
+
+    syntax = (
+        "postgresql://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded "
+        "and no options other than prefix, durable and libpq's"
+    )
+    evicts = accepts_eviction = False
+    batches_max = 2  # Every process of a site takes its connections from `max_connections`.
+
+    def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
+        options = _parse_url(url)
+        self._prefix = options.pop("prefix", default_prefix).encode()
+        self._is_declared_durable = options.pop("durable", "false") == "true"
+        self._timeout = timeout
+        self._lock_timeout = min(LOCK_TIMEOUT, timeout / 4)
+        self._pool = _PostgreSQLPool(options, timeout)
+        self.volatility: str | None = None
+
+    # Keys.
+
+    def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
+        reads = {index: each for index, each in enumerate(operations) if isinstance(each, bytes)}
+        writes = {i: each for i, each in enumerate(operations) if isinstance(each, BackendWrite)}
+        # Reads have their own transaction, so that they succeed even if the writes are rolled back.
+        results = self._read(reads) | self._write(writes)
+        return [results[index] for index in range(len(operations))]
+
+    def _read(self, names: dict[int, bytes]) -> dict[int, BackendResult]:
+        if not names:
+            return {}
+        array = ",".join([rf"\\x{(self._prefix + name).hex()}" for name in names.values()])
+        try:
+            rows = self._query(_Statement(READ, [_TEXT], [f"{{{array}}}".encode()]))
+        except _TransactionError as error:
+            return {index: _translate(error, is_write=False) for index in names}
+
+        entries = {}
+        for name, version, value, counter, ttl_ms in rows:
+            expiry = min(int.from_bytes(ttl_ms or b""), EXPIRY_MAX)
+            encoded = _encode_counter(counter) if value is None else value
+            entries[name] = pack_entry(version, expiry=expiry, flags=0, value=encoded)
+        return {index: entries.get(self._prefix + name) for index, name in names.items()}
+
+    def _write(self, writes: dict[int, BackendWrite]) -> dict[int, BackendResult]:
+        results: dict[int, BackendResult] = {}
+        pending = sorted(writes, key=lambda index: writes[index].name)
+        is_durable = any(write.is_durable for write in writes.values())
+        lock_timeout = self._lock_timeout
+        deadline = time.monotonic() + self._timeout
+        while pending:
+            statements = [self._statement_of(writes[index]) for index in pending]
+            try:
+                replies = self._transaction(statements, lock_timeout, is_durable=is_durable)
+            except _TransactionError as error:
+                # If one key is to blame, only its writes fail. The others have been rolled back,
+                # so sending them again can't apply them twice.
+                failed = pending
+                blames_key = error.code.startswith(_LOCKED + _BAD_ROW)
+                if error.index is not None and blames_key:
+                    culprit = pending[error.index]
+                    if error.code.startswith(_BAD_ROW):
+                        failed = [culprit]
+                    elif time.monotonic() < deadline:
+                        failed = [i for i in pending if writes[i].name == writes[culprit].name]
+                        # Whoever holds that lock may hold many, and has had time to finish.
+                        lock_timeout = self._lock_timeout / 10
+                results |= {index: _translate(error, is_write=True) for index in failed}
+                pending = [index for index in pending if index not in results]
+            else:
+                for index, reply in zip(pending, replies, strict=True):
+                    results[index] = _result_of(writes[index], reply)
+                break
+        return results
+
+    def _statement_of(self, write: BackendWrite) -> _Statement:
+        counter = write.amount
+        if write.amount is not None:
+            text = INCREMENT
+        elif write.value is None:
+            text = DELETE if write.condition is None else DELETE_IF_VERSION
+        else:
+            counter = _decode_counter(write.value)
+            if write.condition is None:
+                text = PUT
+            else:
+                text = PUT_IF_ABSENT if write.condition == NO_VERSION else PUT_IF_VERSION
+        parameters = (
+            self._prefix + write.name,
+            write.version,
+            write.value,
+            None if counter is None else _bigint(counter),
+            _bigint(write.ttl_ms) if write.ttl_ms else None,
+            bytes([write.ttl_ms is None or write.keeps_expiry]),
+            write.condition,
+        )
+        return _Statement(text, _WRITE_TYPES, parameters)
+
+    def list_names(self, prefix: bytes, after: bytes, limit: int) -> list[bytes]:
+        start = self._prefix + max(prefix, after + b"\0")
+        parameters = start, _end_of(self._prefix + prefix), _bigint(limit)
+        return self._list(_Statement(SCAN, (_BYTEA, _BYTEA, _BIGINT), parameters))
+
+    def list_buckets(self, limit: int) -> list[bytes]:
+        prefix = self._prefix
+        parameters = prefix, _end_of(prefix), _bigint(len(prefix)), _bigint(limit)
+        return self._list(_Statement(LIST_BUCKETS, (_BYTEA, _BYTEA, _BIGINT, _BIGINT), parameters))
+
+    def _list(self, statement: _Statement) -> list[bytes]:
+        try:
+            return [name.removeprefix(self._prefix) for (name,) in self._query(statement)]
+        except _TransactionError as error:
+            raise _translate(error, is_write=False) from None
+
+    # Health.
+
+    def ping(self) -> None:
+        """Check the server and the table, update `volatility`, and delete expired rows."""
+        is_first = self.volatility is None  # No ping has succeeded yet.
+        self._pool.close_idle(older_than=CONNECTION_MAX_AGE)
+        try:
+            self._inspect(is_first)
+            if not is_first:  # A backlog must not delay the node's start.
+                self._purge()
+        except _TransactionError as error:
+            if not error.code and is_rejected_login(error):
+                remedy = "check the URL's user name, password, database and options"
+                raise SettingsError([f"cannot log in ({error}); {remedy}"]) from None
+            raise UnavailableError(str(error)) from None
+
+    def _inspect(self, is_first: bool) -> None:
+        ((user, fsync, persistence, has_privileges),) = self._query(_Statement(INSPECT))
+        grant = f"{GRANT} {user.decode()};"
+        if persistence is None:
+            # If we replaced a table that has vanished, durable buckets would silently be empty.
+            if not is_first:
+                raise SettingsError([_missing_table()])
+            self._create_table(grant)
+        elif has_privileges != b"true":
+            raise SettingsError([f"the user may not use the table microos_keys; run: {grant}"])
+
+        self.volatility = ""
+        if self._is_declared_durable:
+            return
+        if persistence == b"u":
+            self.volatility = "a crash empties its table; run `ALTER TABLE microos_keys SET LOGGED`"
+        if fsync == b"off" and is_first:  # Test servers run like this, so it isn't an error.
+            _logger.warning(
+                "the PostgreSQL server for buckets runs with fsync=off, so a power loss can "
+                "destroy even durable keys; turn it on, or add `?durable=true` to the URL"
+            )
+
+    def _create_table(self, grant: str) -> None:
+        try:
+            self._transaction([*map(_Statement, CREATE_TABLE)], self._timeout, is_durable=True)
+        except _TransactionError as error:
+            # Of several processes that start together, all but one fail, with various errors. That
+            # is so even with IF NOT EXISTS.
+            ((_, _, persistence, _),) = self._query(_Statement(INSPECT))
+            if persistence is not None:
+                return
+            if error.code not in _NOT_ALLOWED:
+                raise
+            problem = (
+                f"cannot create the table microos_keys ({error}); ask the database's owner to "
+                f"run: {'; '.join(CREATE_TABLE)}; {grant}"
+            )
+            raise SettingsError([problem]) from None
+
+    def _purge(self) -> None:
+        statement = _Statement(PURGE, [_BIGINT], [_bigint(PURGE_ROWS)])
+        deadline = time.monotonic() + PURGE_DURATION
+        while time.monotonic() < deadline:
+            (reply,) = self._transaction([statement], self._lock_timeout)
+            if reply.command_tuples != PURGE_ROWS:
+                break
+
+    def close(self) -> None:
+        self._pool.close()
+
+    # Transactions.
+
+    def _query(self, statement: _Statement) -> list[list[Any]]:
+        (reply,) = self._transaction([statement], self._timeout / 2)
+        columns = range(reply.nfields)
+        return [[reply.get_value(row, each) for each in columns] for row in range(reply.ntuples)]
+
+    def _transaction(
+        self, statements: list[_Statement], lock_timeout: float, *, is_durable: bool = False
+    ) -> list[PGresult]:
+        """Run and commit statements on the primary, in one round trip, and return their replies."""
+        parameters = _bigint(max(1, round(lock_timeout * 1000))), bytes([is_durable])
+        opening = [_Statement(BEGIN), _Statement(CONFIGURE, (_BIGINT, _BOOL), parameters)]
+        pipeline = [*opening, *statements, _Statement("COMMIT")]
+
+        connection = self._pool.acquire()
+        try:
+            replies = connection.exchange(pipeline)
+        except (psycopg.Error, OSError) as error:
+            self._pool.abandon(connection)
+            raise _TransactionError(error, is_uncertain=True) from None
+
+        statuses = [reply.status for reply in replies]
+        if ExecStatus.FATAL_ERROR not in statuses:
+            # A demoted primary would go on serving reads, with stale values.
+            if replies[1].get_value(0, 0) == b"on":
+                self._pool.abandon(connection)
+                raise _TransactionError("the server is read-only", _READ_ONLY)
+            self._pool.release(connection)
+            return replies[len(opening) : -1]
+
+        position = statuses.index(ExecStatus.FATAL_ERROR)
+        failure = replies[position]
+        code = (failure.error_field(DiagnosticField.SQLSTATE) or b"").decode()
+        message = failure.error_field(DiagnosticField.MESSAGE_PRIMARY) or failure.error_message
+        # The server skips everything after an error, including COMMIT. But an error without a code
+        # is libpq's, and one of class 08 may be a pooler's, and neither knows what the server did.
+        is_uncertain = position == len(pipeline) - 1 or code[:2] in ("", "08")
+        if is_uncertain or code == _READ_ONLY or not connection.roll_back():
+            self._pool.abandon(connection)
+        else:
+            self._pool.release(connection)
+        index = None if is_uncertain or position < len(opening) else position - len(opening)
+        text = message.decode(errors="replace")
+        raise _TransactionError(text, code, index, is_uncertain=is_uncertain)
+
+
+class _PostgreSQLConnection:
+    """A connection in pipeline mode, which gives up after `timeout` seconds of silence."""
+
+    def __init__(self, options: dict[str, Any], timeout: float) -> None:
+        self._connection = psycopg.Connection.connect(**options)
+        self._libpq = self._connection.pgconn
+        self._libpq.enter_pipeline_mode()
+        self._timeout = timeout
+        self._opened_at = time.monotonic()
+
+    @property
+    def age(self) -> float:
+        return time.monotonic() - self._opened_at
+
+    def was_closed_by_server(self) -> bool:
+        """An idle connection is then readable. Sending a write on it would leave that uncertain."""
+        return self._is_ready(select.POLLIN, 0.0)
+
+    def exchange(self, statements: list[_Statement]) -> list[PGresult]:
+        """Send a pipeline, and return a reply for each statement, at least up to an error."""
+        replies: list[PGresult] = []
+        try:
+            self._send(statements)
+            for reply in self._replies():
+                replies.append(reply)  # noqa: PERF402 - an exception must not discard the replies
+        except (psycopg.Error, OSError):
+            # A server that ends the session first says at which statement it has stopped.
+            if all(reply.status != ExecStatus.FATAL_ERROR for reply in replies):
+                raise
+        return replies
+
+    def _send(self, statements: list[_Statement]) -> None:
+        libpq = self._libpq
+        for text, types, parameters in statements:
+            binary = [1] * len(types)
+            libpq.send_query_params(text.encode(), parameters, types, binary, result_format=1)
+        libpq.pipeline_sync()
+        # Read while we write, because a server whose replies aren't read stops reading too.
+        while libpq.flush():
+            self._receive(select.POLLIN | select.POLLOUT)
+
+    def _replies(self) -> Iterator[PGresult]:
+        libpq = self._libpq
+        while True:
+            while libpq.is_busy():
+                self._receive(select.POLLIN)
+            reply = libpq.get_result()
+            if reply is None:  # This follows each statement's reply.
+                if libpq.status == ConnStatus.BAD:
+                    raise ConnectionError("the server closed the connection")
+            elif reply.status == ExecStatus.PIPELINE_SYNC:
+                return
+            else:
+                yield reply
+
+    def _receive(self, events: int) -> None:
+        if not self._is_ready(events, self._timeout):
+            # The server doesn't notice a closed connection while a commit waits for a synchronous
+            # standby, so sessions would pile up. Before libpq 17, cancelling could hang as well.
+            if psycopg.capabilities.has_cancel_safe():
+                with suppress(psycopg.Error):
+                    self._connection.cancel_safe(timeout=self._timeout / 4)
+            raise TimeoutError(f"no response within {self._timeout:g} s")
+        self._libpq.consume_input()
+
+    def _is_ready(self, events: int, timeout: float) -> bool:
+        poll = select.poll()
+        poll.register(self._libpq.socket, events)
+        return bool(poll.poll(timeout * 1000))
+
+    def roll_back(self) -> bool:
+        """End a failed transaction, and return whether the connection can be used again."""
+        try:
+            return self.exchange([_Statement("ROLLBACK")])[0].status == ExecStatus.COMMAND_OK
+        except (psycopg.Error, OSError):
+            return False
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+class _PostgreSQLPool:
+    """Opens connections on demand. Its size is bounded by the number of threads that use it."""
+
+    def __init__(self, options: dict[str, str], timeout: float) -> None:
+        self._options = {
+            "application_name": "microos",
+            # If the URL has several hosts, this makes libpq search them for the primary.
+            "target_session_attrs": "read-write",
+            "connect_timeout": str(max(2, int(timeout / 2))),  # For each host.
+            **options,
+        }
+        self._timeout = timeout
+        self._lock = Lock()
+        self._idle: list[_PostgreSQLConnection] = []
+        self._is_closed = False
+
+    def acquire(self) -> _PostgreSQLConnection:
+        while True:
+            with self._lock:
+                if not self._idle:
+                    break
+                connection = self._idle.pop()
+            if connection.age < CONNECTION_MAX_AGE and not connection.was_closed_by_server():
+                return connection
+            connection.close()
+        try:
+            return _PostgreSQLConnection(self._options, self._timeout)
+        except psycopg.Error as error:
+            raise _TransactionError(error) from None
+
+    def release(self, connection: _PostgreSQLConnection) -> None:
+        with self._lock:
+            self._idle.append(connection)
+        if self._is_closed:
+            self.close_idle()
+
+    def abandon(self, connection: _PostgreSQLConnection) -> None:
+        """Close a connection whose server has failed, and the others that lead there."""
+        connection.close()
+        self.close_idle()
+
+    def close_idle(self, older_than: float = 0.0) -> None:
+        with self._lock:
+            for connection in [each for each in self._idle if each.age >= older_than]:
+                self._idle.remove(connection)
+                connection.close()
+
+    def close(self) -> None:
+        """Close the idle connections now, and the others when they are released."""
+        self._is_closed = True
+        self.close_idle()
+
+
+def _result_of(write: BackendWrite, reply: PGresult) -> BackendResult:
+    returned = reply.get_value(0, 0) if reply.ntuples else None
+    if write.amount is not None:
+        return None if returned is None else _encode_counter(returned)
+    # A conditional write returns the version that it found, whether or not it wrote.
+    found = returned or NO_VERSION
+    if write.condition is not None and found != write.condition:
+        return conflict(version_to_int(write.condition), version_to_int(found))
+    return write.version
+
+
+def _translate(error: _TransactionError, *, is_write: bool) -> MicroosError:
+    if not error.code or error.is_uncertain:
+        return connection_error("PostgreSQL", error, is_write and error.is_uncertain)
+    if error.code.startswith(_NOT_ALLOWED + _BAD_ROW):
+        return RejectedError(
+            f"PostgreSQL: {error}; check the table microos_keys and the user's privileges"
+        )
+    if error.code == _NO_TABLE:
+        return UnavailableError(f"PostgreSQL: {_missing_table()}")
+    is_locked = error.code in _LOCKED
+    cause = "another transaction has locked the key or its table" if is_locked else error
+    return UnavailableError(f"PostgreSQL: {cause}; nothing was changed, so it is safe to retry")
+
+
+def _missing_table() -> str:
+    return (
+        "the table microos_keys is missing; restore it from a backup, or create an empty one by "
+        f"restarting this process or running: {'; '.join(CREATE_TABLE)};"
+    )
+
+
+def _bigint(number: int) -> bytes:
+    return number.to_bytes(8, signed=True)
+
+
+def _encode_counter(bigint: bytes) -> bytes:
+    return msgspec.msgpack.encode(int.from_bytes(bigint, signed=True))
+
+
+def _decode_counter(value: bytes) -> int | None:
+    """Return the integer that a value encodes, if it is one that the server may add to."""
+    tag = value[0] if value else 0xC0
+    if tag < 0x80 or tag >= 0xE0 or 0xCC <= tag <= 0xD3:
+        with suppress(msgspec.DecodeError):
+            number = msgspec.msgpack.decode(value, type=int)
+            return number if abs(number) <= COUNTER_MAX else None
+    return None
+
+
+def _end_of(prefix: bytes) -> bytes:
+    """Return an upper bound for the names that start with `prefix`, and for no later ones."""
+    head = prefix.rstrip(b"\xff")
+    # An empty prefix precedes a bucket's name, and UTF-8 has no byte 0xFF.
+    return head[:-1] + bytes([head[-1] + 1]) if head else b"\xff"
+
+
+def _parse_url(url: str) -> dict[str, str]:
+    """Return libpq's options for a URL, along with our own `prefix` and `durable`."""
+    address, _, query = url.partition("://")[2].partition("?")
+    pairs = [item.split("=", 1) for item in query.split("&") if item]
+    given = [(unquote(name), unquote(value)) for name, value in pairs]
+    extra = dict(given)
+    own = {name: extra.pop(name) for name in ("prefix", "durable") if name in extra}
+
+    # The URL may have been written for SQLAlchemy, which repeats `host=HOST:PORT`, or for asyncpg.
+    hosts = [value for name, value in given if name == "host"]
+    if hosts:
+        matches = [re.fullmatch(r"\[?([^:]*|.*(?=\]))\]?:(\d+)", host) for host in hosts]
+        extra["host"] = ",".join(m[1] if m else h for m, h in zip(matches, hosts, strict=True))
+        if any(matches):
+            extra["port"] = ",".join(match[2] if match else "" for match in matches)
+    extra.pop("prepared_statement_cache_size", None)
+    if "ssl" in extra:
+        extra["sslmode"] = extra.pop("ssl")
+
+    try:
+        parsed = conninfo_to_dict(make_conninfo(f"postgresql://{address}", **extra))
+    except psycopg.Error:
+        raise ValueError from None
+    options = {name: str(value) for name, value in parsed.items()}
+    # With a special character in it, part of the password ends up in these, which errors quote.
+    is_truncated = "@" in options.get("host", "") + options.get("dbname", "")
+    has_invalid_port = not re.fullmatch(r"[\d,]*", options.get("port", ""))
+    if is_truncated or has_invalid_port or own.get("durable", "true") not in ("true", "false"):
+        raise ValueError
+    return options | own
