@@ -446,11 +446,11 @@ def _merge(old_table: str, new_table: str, claims: Sequence[Claim]) -> str:
     """Return a table with the newest row for each claim."""
     heading, *new_rows = new_table.splitlines()
     rows = {}
-    for row in old_table.splitlines() + new_rows:
-        name, *_, peer = row.split()
-        rows[name, peer] = row
-    keys = [(claim.name, claim.peer) for claim in claims]
-    return "\n".join([heading, *(rows[key] for key in keys if key in rows)])
+    for claim in claims:
+        for row in old_table.splitlines() + new_rows:
+            if row.startswith(f"{claim.name} ") and row.rstrip().endswith(f" {claim.peer}"):
+                rows[claim.name, claim.peer] = row
+    return "\n".join([heading, *rows.values()])
 
 
 def run(

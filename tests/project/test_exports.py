@@ -90,11 +90,8 @@ OPTIONAL = (
         "microos.db._outbox_table",
     ),
     *("microos.db._cassandra", "microos.db._opensearch"),
-    *(
-        "microos.kv._engines.memcached",
-        "microos.kv._engines.postgresql",
-        "microos.kv._engines.redis",
-    ),
+    *("microos.kv._engines.memcached", "microos.kv._engines.redis"),
+    "microos.kv._engines.postgresql",
     *("microos.db._elasticsearch", "microos.db._search_engine"),
 )
 """Modules that need an extra."""

@@ -333,6 +333,9 @@ class PostgreSQLBackend(OrderedBackend):
                 remedy = "check the URL's user name, password, database and options"
                 raise SettingsError([f"cannot log in ({error}); {remedy}"]) from None
             raise UnavailableError(str(error)) from None
+        finally:
+            if is_first:  # If the node fails to start, nothing will call `close`.
+                self._pool.close_idle()
 
     def _inspect(self, is_first: bool) -> None:
         ((user, fsync, persistence, has_privileges),) = self._query(_Statement(INSPECT))
@@ -441,6 +444,16 @@ class _PostgreSQLConnection:
         self._timeout = timeout
         self._opened_at = time.monotonic()
 
+        # A pooler accepts connections even while its server is down. If writes were the first to
+        # find out, all of them would be uncertain for as long as the outage lasts.
+        try:
+            reply, *_ = self.exchange([_Statement("SELECT")])
+            if reply.status == ExecStatus.FATAL_ERROR:
+                raise ConnectionError(reply.error_message.decode(errors="replace"))
+        except BaseException:
+            self.close()
+            raise
+
     @property
     def age(self) -> float:
         return time.monotonic() - self._opened_at
@@ -539,7 +552,7 @@ class _PostgreSQLPool:
             connection.close()
         try:
             return _PostgreSQLConnection(self._options, self._timeout)
-        except psycopg.Error as error:
+        except (psycopg.Error, OSError) as error:
             raise _TransactionError(error) from None
 
     def release(self, connection: _PostgreSQLConnection) -> None:

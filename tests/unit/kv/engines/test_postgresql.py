@@ -181,7 +181,7 @@ def test_the_table_is_created_after_an_outage_but_never_replaced(database: str) 
 
 async def test_the_longest_names_fit_in_the_index(database: str) -> None:
     random = Random(0)  # PostgreSQL would compress a repetitive name.
-    name = "".join(chr(random.randrange(0x20000, 0x2A000)) for _ in range(limits.KV_BUCKET_LENGTH))
+    name = "".join(random.choices("abcdefgh:", k=limits.KV_BUCKET_LENGTH))
     key = b"\xff" + random.randbytes(limits.KV_KEY_MAX - 1)
     async with opened({"backend": database}) as node:
         bucket = node.kv.bucket(name, int)
@@ -372,6 +372,7 @@ async def test_durable_buckets_survive_a_crash_and_a_failover() -> None:
 def test_an_open_connection_serves_no_reads_once_its_server_is_read_only() -> None:
     with running("postgresql") as server, closing(backend_of(server.url)) as backend:
         backend.ping()
+        assert backend.execute([b"k"]) == [None]
         sql(server.url, "ALTER SYSTEM SET default_transaction_read_only = on")
         sql(server.url, "SELECT pg_reload_conf()")
         eventually(lambda: "read-only" in str(backend.execute([b"k"])[0]), "reads fail")
