@@ -32,10 +32,10 @@ class KvSettings(Section, frozen=True, kw_only=True):
 
     backend: _KvBackend = ""
     """The engine that stores all buckets: `postgresql://USER:PASSWORD@HOST:PORT/DATABASE`,
-    `redis://HOST:PORT/0` for Redis, Valkey or any node of a
-    Redis Cluster, `rediss://` for TLS, or `memcached://HOST:PORT`. This requires the `postgresql`,
-    `redis` or `memcached` extra, and must be the same on all nodes. If empty or `cluster`, buckets
-    are stored in the cluster. The URL is never printed, because it may contain a password.
+    `redis://HOST:PORT/0` for Redis, Valkey or any node of a Redis Cluster, `rediss://` for TLS, or
+    `memcached://HOST:PORT`. This requires the `postgresql`, `redis` or `memcached` extra, and must
+    be the same on all nodes. If empty or `cluster`, buckets are stored in the cluster. The URL is
+    never printed, because it may contain a password.
     """
 
     backends: _KvBackends = ()

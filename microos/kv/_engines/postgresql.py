@@ -85,9 +85,14 @@ BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
 CONFIGURE = """
 SELECT current_setting('transaction_read_only'), set_config('lock_timeout', $1::text, true),
     CASE WHEN $2 AND current_setting('synchronous_commit') = 'off'
-    THEN set_config('synchronous_commit', 'on', true) END
+    THEN set_config('synchronous_commit', 'on', true) END,
+    set_config('enable_sort', 'off', true), set_config('enable_seqscan', 'off', true)
 """
-"""Follows `BEGIN`. $1 is the lock timeout in milliseconds, and $2 whether a write is durable."""
+"""Follows `BEGIN`. $1 is the lock timeout in milliseconds, and $2 whether a write is durable.
+
+All our statements have an index. But until a new bucket has been analyzed, the planner takes it
+for small, and would read and sort all of its keys for each page of a scan.
+"""
 
 _LIVE = "(k.expires IS NULL OR k.expires > now())"
 
