@@ -23,6 +23,7 @@ import redis
 import trio
 
 from microos.errors import SettingsError, UnavailableError, UncertainError
+from microos.kv._engines.backend import OrderedBackend
 from microos.kv._engines.client import open_bucket_backend
 from microos.kv._engines.redis import ACL_COMMANDS, _NotExecutedError, _translate
 from tests.support.app import PATIENCE, SETTINGS
@@ -222,6 +223,7 @@ def test_connections_survive_a_dns_outage_and_fail_over_together(
 def test_a_scan_does_not_take_its_cursor_to_another_connection(single: Instance) -> None:
     single.admin.mset({f"microos:default:kv:b:{number}": "" for number in range(3000)})
     backend = open_bucket_backend("kv.backend", single.app_url, SETTINGS)
+    assert not isinstance(backend, OrderedBackend)
     pages = backend.scan(b"b:")
     next(pages)
 

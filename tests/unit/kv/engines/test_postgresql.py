@@ -146,7 +146,7 @@ async def test_a_user_who_may_not_create_the_table_is_told_what_to_run(database:
         with pytest.raises(SettingsError) as raised:
             async with opened(kv):
                 pass
-        return re.findall(r"run: (.*;)", str(raised.value))[0]
+        return str(re.findall(r"run: (.*;)", str(raised.value))[0])
 
     sql(database, await statements())
     sql(database, f"REVOKE DELETE ON microos_keys FROM {user}")
@@ -284,6 +284,7 @@ def test_a_locked_or_invalid_key_fails_alone(database: str, backend: Any) -> Non
 
 def test_batches_neither_deadlock_nor_fail_to_serialize(database: str) -> None:
     url = f"{database}?options=-cdefault_transaction_isolation%3Dserializable"
+    backend = backend_of(url)
 
     def write(seed: int) -> None:
         random = Random(seed)
@@ -293,7 +294,7 @@ def test_batches_neither_deadlock_nor_fail_to_serialize(database: str) -> None:
             random.shuffle(batch)
             assert {*map(type, backend.execute(batch))} == {bytes}
 
-    with closing(backend_of(url)) as backend, ThreadPoolExecutor(4) as pool:
+    with closing(backend), ThreadPoolExecutor(4) as pool:
         backend.ping()
         list(pool.map(write, range(4)))
         assert value_of(backend.execute([b"n0"])[0]) == bytes([80])
