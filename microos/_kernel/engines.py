@@ -149,13 +149,5 @@ class EngineMonitor:
             )
 
 
-def engine_kind(url: str) -> str:
-    """Return the protocol that a URL names, regardless of TLS and of other names for it."""
-    scheme = url.partition(":")[0]
-    if scheme.startswith("postgres"):
-        return "postgresql"
-    return "redis" if scheme.startswith(("redis", "valkey")) else scheme.removesuffix("s")
-
-
 def _describe(engine: _Engine, error: MicroosError) -> str:
     return redact_urls(str(error)).removeprefix(f"{engine.setting}: ") or type(error).__name__

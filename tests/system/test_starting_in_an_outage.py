@@ -20,6 +20,7 @@ BUCKET_URLS = {
     "redis": "redis://:hunter2@{}/0",
     "sentinel": "redis://:hunter2@{}/0?sentinel=main",
     "memcached": "memcached://{}",
+    "postgresql": "postgresql://shop:hunter2@{}/shop",
 }
 
 

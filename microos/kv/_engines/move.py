@@ -11,7 +11,7 @@ until the source is empty, that is neither end, because each has only some of th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -32,44 +32,6 @@ CONCURRENCY = 32
 BATCH_SIZE = 1000
 
 
-async def move_bucket(
-    buckets: Buckets, name: str, to_engine: bool, *, durable: bool, overwrite: bool, wait: float
-) -> AsyncGenerator[Counter[str], None]:
-    """Move a bucket's keys, and yield `BucketMove.outcomes` after each batch."""
-    store = buckets.durable
-    engine = buckets.engine_of(name)
-    both = f"{CLUSTER} and {engine}"
-    location = await store.current_location(name, buckets.driver.deadline_after(wait))
-    if location is not None and location not in (CLUSTER, engine, both):
-        raise RejectedError(
-            f"the keys of bucket {name!r} are on {location.removeprefix(f'{CLUSTER} and ')}, not "
-            f"on {engine}; first move them to the cluster, on a node that still has that setting"
-        )
-
-    source, destination = buckets.ends_of_move(name, to_engine, durable)
-    record_both = partial(store.relocate, name, both, wait)
-    move = BucketMove(
-        source, destination, overwrite=overwrite, wait=wait, before_delete=record_both
-    )
-    while await move.move_batch():
-        yield move.outcomes
-
-    # Finding nothing to move is no error, because an earlier run may have moved everything. But if
-    # the destination has no keys either, the name is probably misspelled.
-    if location is None and await move.is_bucket_unknown():
-        raise RejectedError(
-            f"bucket {name!r} has no keys in the cluster or in the engine; run `microos kv list` "
-            "to check its name"
-        )
-    if conflicts := move.outcomes["conflict"]:
-        raise ConflictError(
-            f"{conflicts} keys of {name!r} have another value in the "
-            f"{'engine' if to_engine else 'cluster'}, and were not moved; stop all writers, and "
-            "pass --overwrite to replace those values"
-        )
-    await store.relocate(name, engine if to_engine else CLUSTER, wait)
-
-
 async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: float) -> None:
     """Make a durable bucket answer at a move's destination, with the keys that are there now."""
     store = buckets.durable
@@ -83,20 +45,19 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
 
 
 class BucketMove:
-    """The progress of one bucket's move."""
+    """One bucket's move. Call `begin`, then `move_batch` until it returns False, then `finish`."""
 
     def __init__(
-        self,
-        source: Bucket[Any],
-        destination: Bucket[Any],
-        *,
-        overwrite: bool,
-        wait: float,
-        before_delete: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint,
+        self, buckets: Buckets, name: str, to_engine: bool, *, overwrite: bool, wait: float
     ) -> None:
-        self._before_delete = before_delete
-        self._source = source
-        self._destination = destination
+        self._buckets = buckets
+        self._name = name
+        self._to_engine = to_engine
+        self._engine = buckets.engine_of(name)
+        self._both_ends = f"{CLUSTER} and {self._engine}"
+        self._was_durable = False
+        self.source: Bucket[Any]
+        self.destination: Bucket[Any]
         self._overwrite = overwrite
         self._wait = wait
         self._change = MultiStepChange()
@@ -105,6 +66,19 @@ class BucketMove:
         self._after = b""
         self.outcomes: Counter[str] = Counter()
         """The number of keys by outcome: `moved`, `conflict` or `absent`."""
+
+    async def begin(self, *, durable: bool = False) -> None:
+        """Open both ends. `durable` asks for a durable bucket in the cluster."""
+        deadline = self._buckets.driver.deadline_after(self._wait)
+        location = await self._buckets.durable.current_location(self._name, deadline)
+        self._was_durable = location is not None
+        if location is not None and location not in (CLUSTER, self._engine, self._both_ends):
+            raise RejectedError(
+                f"the keys of bucket {self._name!r} are on {location.split()[-1]}, not on "
+                f"{self._engine}; first move them to the cluster, on a node that has that setting"
+            )
+        ends = self._buckets.ends_of_move(self._name, self._to_engine, durable)
+        self.source, self.destination = ends
 
     async def move_batch(self) -> bool:
         """Move the next keys, or return False if there are none left."""
@@ -115,12 +89,25 @@ class BucketMove:
             await self._move_concurrently(batch)
             return True
 
-    async def is_bucket_unknown(self) -> bool:
-        """Return whether neither end had any keys. Call this once the move has finished."""
-        if self.outcomes:
-            return False
-        page = await self._destination._scan_page(prefix=b"", after=b"", wait=self._wait)
-        return not page.names
+    async def finish(self) -> None:
+        """Let the bucket answer at the destination, or raise if not all of its keys are there."""
+        # Finding nothing to move is no error, because an earlier run may have moved everything. But
+        # if the destination has no keys either, the name is probably misspelled.
+        if not self.outcomes and not self._was_durable:
+            page = await self.destination._scan_page(prefix=b"", after=b"", wait=self._wait)
+            if not page.names:
+                raise RejectedError(
+                    f"bucket {self._name!r} has no keys in the cluster or in the engine; run "
+                    "`microos kv list` to check its name"
+                )
+        if conflicts := self.outcomes["conflict"]:
+            raise ConflictError(
+                f"{conflicts} keys of {self._name!r} have another value in the "
+                f"{'engine' if self._to_engine else 'cluster'}, and were not moved; stop all "
+                "writers, and pass --overwrite to replace those values"
+            )
+        location = self._engine if self._to_engine else CLUSTER
+        await self._buckets.durable.relocate(self._name, location, self._wait)
 
     async def _move_concurrently(self, batch: list[bytes]) -> None:
         keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.
@@ -154,7 +141,7 @@ class BucketMove:
         while not self._page.names:
             if self._page.is_last:
                 return []
-            self._page = await self._source._scan_page(b"", self._after, self._wait)
+            self._page = await self.source._scan_page(b"", self._after, self._wait)
         batch = self._page.names[:BATCH_SIZE]
         self._page = ScanPage(self._page.names[BATCH_SIZE:], self._page.is_last)
         self._after = batch[-1]
@@ -162,17 +149,17 @@ class BucketMove:
 
     async def _move_key(self, key: bytes) -> str:
         """Move one key, and return the outcome."""
-        entry = await self._source._read(key, consistency_one=False, wait=self._wait)
+        entry = await self.source._read(key, consistency_one=False, wait=self._wait)
         if entry is None or is_tombstone(entry):
             return "absent"
         if not await self._copy(key, entry):
             return "conflict"
         self._change.progress = "some keys have reached the destination"
-        await self._before_delete()
+        await self._buckets.durable.relocate(self._name, self._both_ends, self._wait)
         # Without the condition, the delete would lose a write that came after the read above.
         copied_version = version_to_int(visible_version_of(entry))
         try:
-            await self._write(self._source, key, value=None, ttl_ms=0, condition=copied_version)
+            await self._write(self.source, key, value=None, ttl_ms=0, condition=copied_version)
         except ConflictError as error:
             if error.reason != "absent":  # Otherwise, it has just expired.
                 return "conflict"
@@ -180,13 +167,13 @@ class BucketMove:
 
     async def _copy(self, key: bytes, entry: bytes) -> bool:
         """Write an entry to the destination, or return False if another value is in its way."""
-        write = partial(self._write, self._destination, key, value_of(entry), expiry_of(entry))
+        write = partial(self._write, self.destination, key, value_of(entry), expiry_of(entry))
         condition = None if self._overwrite else Version(0)
         with suppress(ConflictError):
             await write(condition)
             return True
 
-        existing = await self._destination._read(key, consistency_one=False, wait=self._wait)
+        existing = await self.destination._read(key, consistency_one=False, wait=self._wait)
         if existing is None or value_of(existing) != value_of(entry):
             return False
         # Rewrite an equal value, because it may expire sooner, or be about to be deleted by a move

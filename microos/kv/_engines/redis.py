@@ -41,7 +41,7 @@ from microos.kv._engines.backend import (
     COUNTER_MAX,
     BackendOperation,
     BackendResult,
-    BucketBackend,
+    UnorderedBackend,
 )
 from microos.kv._engines.redis_connections import (
     Address,
@@ -229,7 +229,7 @@ class _RedisBatch:
             self.redirects[index] = target  # This only applies to the one command.
 
 
-class RedisBackend(BucketBackend):
+class RedisBackend(UnorderedBackend):
     """A client for one server, for the whole cluster that it belongs to, or for Sentinel's primary.
 
     Raises:

@@ -127,7 +127,7 @@ class RedisConnection(redis.Connection):
         sock.deadline = deadline
         self.send_pipeline([command])
         (reply,) = self.receive_pipeline(1)
-        if self._sock is sock:  # After a failure, redis-py has closed it.
+        if self._sock is not None:  # After a failure, redis-py has closed it.
             sock.deadline = None
             sock.settimeout(self.socket_timeout)
         return reply

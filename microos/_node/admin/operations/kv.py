@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import aclosing
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
@@ -314,7 +313,7 @@ async def move(
         microos kv move sessions engine
         microos kv move stock cluster --durable
     """
-    from microos.kv._engines.move import discard_source, move_bucket
+    from microos.kv._engines.move import BucketMove, discard_source
 
     buckets = features_of(node).buckets
     to_engine = destination == "engine"
@@ -324,12 +323,11 @@ async def move(
     if discard:
         await discard_source(buckets, bucket, to_engine, timeout)
         return
-    batches = move_bucket(
-        buckets, bucket, to_engine, durable=durable, overwrite=overwrite, wait=timeout
-    )
-    async with aclosing(batches):
-        async for outcomes in batches:
-            yield KeysMoved(outcomes["moved"], outcomes["conflict"])
+    mover = BucketMove(buckets, bucket, to_engine, overwrite=overwrite, wait=timeout)
+    await mover.begin(durable=durable)
+    while await mover.move_batch():
+        yield KeysMoved(mover.outcomes["moved"], mover.outcomes["conflict"])
+    await mover.finish()
 
 
 class BucketSummary(Struct):

@@ -69,7 +69,14 @@ def running_sentinel(primary: Server, password: str, tls: Certificates | None) -
 @contextmanager
 def deployed(password: str = "", tls: Certificates | None = None) -> Iterator[Deployment]:
     """Run a primary, a replica, and three Sentinels that have this password."""
-    options = ("--masterauth", PASSWORD, "--repl-diskless-sync-delay", "0", "--appendonly", "no")
+    options: tuple[str, ...] = (
+        "--masterauth",
+        PASSWORD,
+        "--repl-diskless-sync-delay",
+        "0",
+        "--appendonly",
+        "no",
+    )
     with ExitStack() as stack:
         primary = stack.enter_context(running_cache("redis", *options, tls=tls))
         options += ("--replicaof", "127.0.0.1", str(port_of(primary)))

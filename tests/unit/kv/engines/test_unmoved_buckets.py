@@ -85,12 +85,12 @@ async def test_neither_side_answers_after_an_interrupted_move(
 
 
 async def test_a_bucket_that_began_on_an_engine_is_missed_after_a_restart_without_it(
-    redis_url: str, memcached_url: str, tmp_path: Path
+    redis_url: str, postgresql: str, tmp_path: Path
 ) -> None:
     async with opened({"backend": private(redis_url)}, data_dir=tmp_path) as node:
         await stock(node).put_many(STOCK)
-    async with opened({"backend": private(memcached_url)}, data_dir=tmp_path) as node:
-        await assert_refuses(stock(node, durable=False), "its keys are on redis")
+    async with opened({"backend": private(postgresql)}, data_dir=tmp_path) as node:
+        await assert_refuses(stock(node), "its keys are on redis")
         with pytest.raises(RejectedError, match="first move them to the cluster"):
             await admin(node, "kv.move", bucket="stock", destination="engine")
 
