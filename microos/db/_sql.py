@@ -10,7 +10,7 @@ from __future__ import annotations
 import operator
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from itertools import chain
@@ -271,14 +271,9 @@ class SQLBackend(SQLConnections):
         return next(iter(self.read_many(table, [id])), None)
 
     def read_many(self, table: str, ids: Sequence[str]) -> list[StoredRow]:
-        # Most writes begin with a read too. Using the driver's cursor saves CPU time, and is the
-        # only way to ask psycopg for a prepared statement.
         matches, values = self._id_in(ids)
         query = f"SELECT {', '.join(ROW_COLUMNS)} FROM {self._quote(table)} WHERE {matches}"
-        options = {"prepare": len(ids) == 1} if self.kind == "postgresql" else {}
-        with self.connect(is_raw=True) as connection, closing(connection.cursor()) as cursor:
-            cursor.execute(query, values, **options)
-            return [StoredRow(*row) for row in cursor.fetchall()]
+        return [StoredRow(*row) for row in self.fetch(query, values)]
 
     def _id_in(self, ids: Sequence[str]) -> tuple[str, Sequence[Any]]:
         """Return a condition that matches these IDs, and its parameters."""

@@ -1,9 +1,12 @@
 """Connections to SQLite, PostgreSQL, MySQL and MariaDB, through SQLAlchemy's `Engine`.
 
 The driver in a URL is ignored, so that an application can pass the URL of its own `Engine`: we
-always connect with `sqlite3`, psycopg or PyMySQL. Connections are in autocommit mode, which saves a
-read two round trips, and every write runs in an explicit transaction, so only a commit can be in
-doubt.
+always connect with `sqlite3`, psycopg or PyMySQL. Connections are in autocommit mode, and every
+write runs in an explicit transaction, so only a commit can be in doubt.
+
+Nothing that we do in PostgreSQL outlasts its transaction: no setting, and no prepared statement. A
+pooler such as PgBouncer lends the same session to the application next, and can't be detected
+reliably. MySQL has no settings for one transaction, so its proxies have to track a session's.
 
 A read-only server counts as down, even for reads. It may be a demoted primary, whose stale rows
 would fail conditional writes with a `ConflictError`, and whose outbox would be relayed over and
@@ -16,9 +19,8 @@ from __future__ import annotations
 import os
 import re
 import select
-import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from inspect import signature
 from typing import Any
@@ -65,6 +67,12 @@ CONNECTION_MAX_AGE = 200
 DRIVERS = {"sqlite": "pysqlite", "postgresql": "psycopg", "mysql": "pymysql"}
 ALIASES = {"postgres": "postgresql", "mariadb": "mysql"}
 
+POSTGRESQL_STATEMENT_TIMEOUT = f"SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'"
+POSTGRESQL_BEGIN = (
+    f"BEGIN; {POSTGRESQL_STATEMENT_TIMEOUT}; "
+    f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s'"
+)
+
 # MySQL ignores `/*M! … */` comments, and MariaDB ignores the `/*!800xx … */` comments used here.
 MYSQL_SESSION = (
     # The default isolation level takes gap locks, which make concurrent writes fail.
@@ -106,12 +114,6 @@ REJECTED = {
     "SQLITE_ERROR",
 }
 """The statement is at fault, although the driver raises `OperationalError` as for an outage."""
-
-SESSION_REPLACED = {
-    "26000",  # invalid_sql_statement_name
-    "42P05",  # duplicate_prepared_statement
-}
-"""A proxy has switched servers under a prepared statement. psycopg blames the statement."""
 
 MISCONFIGURED = {
     1044,  # ER_DBACCESS_DENIED_ERROR
@@ -257,8 +259,6 @@ class SQLConnections:
             elif self.kind == "mysql":
                 for statement in MYSQL_SESSION:
                     cursor.execute(statement)
-            else:
-                _configure_postgresql(connection, cursor)
 
     def _require_open(self, connection: Any, *_: object) -> None:
         """Make the pool replace a connection that the server has closed.
@@ -277,15 +277,20 @@ class SQLConnections:
 
     @contextmanager
     def connect(self, *, is_raw: bool = False) -> Iterator[Any]:
-        """Check out a SQLAlchemy `Connection`, or the driver's connection if `is_raw`."""
+        """Check out a SQLAlchemy `Connection`, or the driver's connection if `is_raw`.
+
+        In PostgreSQL, the former is in a transaction with our timeouts, which ends with a rollback.
+        """
         pool = self.sqlalchemy_engine.pool
         try:
             connection = pool.connect() if is_raw else self.sqlalchemy_engine.connect()
             with closing(connection):
+                if self.kind == "postgresql" and isinstance(connection, sa.Connection):
+                    connection.exec_driver_sql(POSTGRESQL_BEGIN)
                 yield connection
         except (sa.exc.DBAPIError, self.driver.Error) as error:
             cause = getattr(error, "orig", None) or error  # The wrapper quotes the parameters.
-            if _code_of(cause) in DEMOTED | SESSION_REPLACED:
+            if _code_of(cause) in DEMOTED:
                 self.sqlalchemy_engine.dispose()
             raise cause from None
         finally:
@@ -294,13 +299,30 @@ class SQLConnections:
             if self._is_closed or pool is not self.sqlalchemy_engine.pool:
                 pool.dispose()
 
+    def fetch(self, query: str, values: Sequence[Any]) -> list[Any]:
+        """Return a query's rows in one round trip, without the CPU time that SQLAlchemy takes."""
+        with self.connect(is_raw=True) as connection:
+            if self.kind != "postgresql":
+                with closing(connection.cursor()) as cursor:
+                    cursor.execute(query, values)
+                    return list(cursor.fetchall())
+            # Statements that are sent together form a transaction. The server can't bind their
+            # parameters, so psycopg does.
+            with self.driver.ClientCursor(connection.dbapi_connection) as cursor:
+                cursor.execute(f"{POSTGRESQL_STATEMENT_TIMEOUT}; {query}", values)
+                cursor.nextset()
+                return list(cursor.fetchall())
+
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
         """Check out a connection, and run the block in a transaction."""
         with self._write_lock, self.connect() as connection:
-            # SQLite can't upgrade a deferred transaction to a write transaction if another
-            # connection has written since it began reading.
-            connection.exec_driver_sql("BEGIN IMMEDIATE" if self.kind == "sqlite" else "BEGIN")
+            if self.kind == "sqlite":
+                # SQLite can't upgrade a deferred transaction to a write transaction if another
+                # connection has written since it began reading.
+                connection.exec_driver_sql("BEGIN IMMEDIATE")
+            elif self.kind == "mysql":
+                connection.exec_driver_sql("BEGIN")
             yield connection
             try:
                 connection.commit()
@@ -321,7 +343,7 @@ class SQLConnections:
         blames_statement = isinstance(
             error, driver.ProgrammingError | driver.DataError | driver.IntegrityError
         )
-        if code in REJECTED or (blames_statement and code not in SESSION_REPLACED):
+        if code in REJECTED or blames_statement:
             return RejectedError
         if isinstance(error, sa.exc.StatementError):  # A parameter couldn't be converted.
             return RejectedError
@@ -348,24 +370,6 @@ class SQLConnections:
         """
         self._is_closed = True
         self.sqlalchemy_engine.pool.dispose()
-
-
-def _configure_postgresql(connection: Any, cursor: Any) -> None:
-    """Set a new session's timeouts, and allow prepared statements if they are safe."""
-    # One round trip sets both timeouts and fetches the ID of the server's process.
-    cursor.execute(
-        f"SELECT set_config('statement_timeout', '{STATEMENT_TIMEOUT}s', false), "
-        f"set_config('idle_in_transaction_session_timeout', '{IDLE_TIMEOUT}s', false), "
-        "pg_backend_pid()"
-    )
-    *_settings, actual_pid = cursor.fetchone()
-
-    # A pooler such as PgBouncer may run each query on another server connection, which wouldn't
-    # know our prepared statements. It gives itself away by announcing a made-up process ID.
-    announced_pid = connection.info.backend_pid
-    if actual_pid == announced_pid:
-        # No query reaches this threshold, so only those that ask for it are prepared.
-        connection.prepare_threshold = sys.maxsize
 
 
 def _code_of(error: BaseException | None) -> str | int | None:
@@ -449,7 +453,7 @@ def _postgresql_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
     query.pop("prepared_statement_cache_size", None)
     if "ssl" in query:
         query["sslmode"] = query.pop("ssl")
-    # Prepared statements stay off until `_configure_postgresql` has ruled out a connection pooler.
+    # By default, psycopg prepares frequent statements, which would stay in the session.
     return url.set(query=query), {"prepare_threshold": None}
 
 

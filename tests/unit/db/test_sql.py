@@ -29,7 +29,7 @@ from microos.db._sql_connections import IDLE_TIMEOUT, STATEMENT_TIMEOUT
 from microos.errors import RejectedError, UnauthorizedError, UnavailableError, UncertainError
 from microos.settings import Settings
 from tests.support.scenarios.databases import known
-from tests.support.servers.databases import Server, running
+from tests.support.servers.databases import Server, running, running_pgbouncer
 from tests.support.shared_database import cursor_of
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -136,22 +136,29 @@ def test_searches_use_the_indexes(backend: SQLBackend) -> None:
             assert (f'"orders.{field}"' if field else " orders_pkey") in plan(search)
 
 
-@pytest.mark.parametrize("has_pooler", [False, True])
-def test_reads_are_prepared_unless_a_pooler_may_change_the_connection(
-    postgresql: str, has_pooler: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if has_pooler:  # A pooler reports its own backend ID.
-        monkeypatch.setattr(psycopg.ConnectionInfo, "backend_pid", -1)
-    backend = cast(SQLBackend, open_backend(postgresql, 1))
-    backend.prepare("prepared", {})
+@pytest.mark.parametrize("mode", ["transaction", "session"])
+def test_the_next_client_of_a_pooler_inherits_nothing(postgresql: str, mode: str) -> None:
+    def session() -> object:
+        with psycopg.connect(pooler.url, autocommit=True) as connection:
+            return connection.execute(
+                "SELECT pg_backend_pid(), (SELECT count(*) FROM pg_prepared_statements), "
+                "(SELECT array_agg(name) FROM pg_settings WHERE source = 'session')"
+            ).fetchone()
 
-    for id in ("a", "b"):
-        assert backend.read("prepared", id) is None
+    # All clients share one session, which the pooler never resets.
+    settings = (f"pool_mode = {mode}", "default_pool_size = 1", "server_reset_query =")
+    with running_pgbouncer(postgresql, *settings) as pooler:
+        before = session()
+        backend = open_backend(pooler.url, 1)
+        backend.identify("pooled")
+        backend.prepare(f"pooled_{mode}", {"total": "integer"})
+        for id in "abcdefg'%":
+            row = StoredRow(id, 1, 1, NEVER, "{}")
+            assert backend.write([RowWrite(f"pooled_{mode}", row, {}, 0)])
+            assert backend.read(f"pooled_{mode}", id) == row
+        backend.close()
 
-    with cursor_of(backend) as cursor:
-        cursor.execute("SELECT count(*) FROM pg_prepared_statements")
-        assert cursor.fetchone() == (0 if has_pooler else 1,)
-    backend.close()
+        assert session() == before
 
 
 @pytest.mark.guarantee("errors", "External engines and databases")
@@ -203,12 +210,15 @@ def test_nodes_can_add_fields_to_one_table_concurrently(server: Server) -> None:
 
 def test_statements_have_a_time_limit(backend: SQLBackend) -> None:
     is_mysql = backend.kind == "mysql"
-    with cursor_of(backend), cursor_of(backend) as cursor:
-        cursor.execute("SELECT @@max_statement_time" if is_mysql else "SHOW statement_timeout")
-        assert cursor.fetchone() == (STATEMENT_TIMEOUT if is_mysql else f"{STATEMENT_TIMEOUT}s",)
-        name = "idle_transaction_timeout" if is_mysql else "idle_in_transaction_session_timeout"
-        cursor.execute(f"SELECT @@{name}" if is_mysql else f"SHOW {name}")
-        assert cursor.fetchone() == (IDLE_TIMEOUT if is_mysql else f"{IDLE_TIMEOUT}s",)
+    query = "SELECT @@max_statement_time" if is_mysql else "SHOW statement_timeout"
+    expected = (STATEMENT_TIMEOUT if is_mysql else f"{STATEMENT_TIMEOUT}s",)
+    assert backend.fetch(query, ()) == [expected]
+    for checkout in (backend.connect, backend.transaction):
+        with checkout() as connection:
+            assert connection.exec_driver_sql(query).one() == expected
+            name = "idle_transaction_timeout" if is_mysql else "idle_in_transaction_session_timeout"
+            idle = connection.exec_driver_sql(f"SELECT @@{name}" if is_mysql else f"SHOW {name}")
+            assert idle.one() == (IDLE_TIMEOUT if is_mysql else f"{IDLE_TIMEOUT}s",)
 
 
 def test_a_url_can_require_tls(server: Server) -> None:
