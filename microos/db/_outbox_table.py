@@ -73,6 +73,8 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
         # Neither kind of row has to be searched for among a backlog of the other.
         _partial_index(f"ix_{name}_events", IS_EVENT, "position", "topic"),
         _partial_index(f"ix_{name}_tasks", IS_TASK, "topic", "position"),
+        # A handle finds its task's rows by how their IDs start. Older tables lack this index.
+        _partial_index(f"ix_{name}_ids", IS_TASK, "id"),
     )
 
 
