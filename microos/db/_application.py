@@ -38,7 +38,7 @@ class ApplicationFinder:
     async def wait(self, table: str) -> None:
         """Wait until this node may relay an outbox table, and log a warning if that takes long."""
         searches = 0
-        while not await self._search():
+        while not await self.search():
             searches += 1
             if searches == 2:  # During the first one, this node may still have been joining.
                 log_event(
@@ -55,12 +55,13 @@ class ApplicationFinder:
                 )
             await self._clock.sleep_until(self._clock.now() + RETRY_INTERVAL)
 
-    async def _search(self) -> bool:
+    async def search(self) -> bool:
+        """Return whether this node may relay."""
         if self.is_application is None or self.is_application():
             return True
         responses, _ = await call_all(self._kernel, ENDPOINT, b"", bool, TIMEOUT)
         return any(responses.values())
 
     async def _respond(self, call: IncomingCall) -> bytes:
-        # Unlike in `_search`, None means no: a node that is still opening may be a script.
+        # Unlike in `search`, None means no: a node that is still opening may be a script.
         return encode(self.is_application is not None and self.is_application())

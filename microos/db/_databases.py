@@ -27,6 +27,7 @@ from microos._kernel.kernel import Kernel
 from microos.config._config import Config
 from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, url_text
+from microos.db._outbox_tasks import WaitingTasks
 from microos.db._session_outbox import Outbox
 from microos.db._table import Table
 from microos.discovery._discovery import Discovery
@@ -326,7 +327,7 @@ class Databases(Handle):
         A script without services can always add rows, but only relays in an application's cluster.
 
         Args:
-            sqlalchemy_engine: Your `Engine` or `AsyncEngine`, or its URL. The relay opens two
+            sqlalchemy_engine: Your `Engine` or `AsyncEngine`, or its URL. microos opens three
                 connections of its own with the URL, so it doesn't see your `connect_args`.
             table: The result of `outbox_table`. Your migrations must already have created it.
 
@@ -361,7 +362,7 @@ class Databases(Handle):
 
         outbox = Outbox(self._events, self._tasks, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
-        self._tasks.outboxes.append(store.holds_any)
+        self._tasks.outboxes.add(WaitingTasks(store, self._tasks, self._application))
         self._close_with_node(store)
         # Monitor the database server like any other external engine.
         kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)

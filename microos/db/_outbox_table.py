@@ -6,7 +6,7 @@ them (`db/_session_outbox.py`), and the relay (`db/_outbox.py`) uses connections
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar
@@ -22,7 +22,7 @@ from microos._kernel.kernel import Kernel
 from microos.db._application import ApplicationFinder
 from microos.db._errors import translate
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
-from microos.db._outbox_tasks import BAND_WIDTH, ID_PREFIX_LENGTH, TaskRelay, id_prefix
+from microos.db._outbox_tasks import ALL_TASKS, BAND_WIDTH, ID_PREFIX_LENGTH, TaskRelay, id_prefix
 from microos.db._session_outbox import topic_hash
 from microos.db._sql_connections import SQLConnections, sa
 from microos.db._workers import DatabaseThreadPool, run_unattended
@@ -39,6 +39,9 @@ LOCAL_HOSTS = (None, "localhost", "127.0.0.1", "::1")
 # A database only uses a partial index if the query repeats its condition without parameters.
 IS_EVENT = "topic >= 0"
 IS_TASK = "topic < 0"
+
+PREFIXES_PER_QUERY = 50
+"""With many more ranges than this, a database gives up on the index."""
 
 
 def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> sa.Table:
@@ -109,9 +112,9 @@ class ApplicationOutbox:
         self._table = table
         self.table_name = table.fullname
 
-        # One connection for the relay, and one for the engine monitor. The database belongs to the
-        # application, so we don't change its journal mode.
-        self._connections = SQLConnections(url, size=2, enables_wal=False)
+        # One connection each for the relay, the handles' lookups and the engine monitor. The
+        # database belongs to the application, so we don't change its journal mode.
+        self._connections = SQLConnections(url, size=3, enables_wal=False)
         if self._connections.is_in_memory:
             raise ValueError(
                 "the outbox can't use an in-memory SQLite database, because its relay needs a "
@@ -119,6 +122,8 @@ class ApplicationOutbox:
             )
 
         self._workers = DatabaseThreadPool(threads=1)
+        self._readers = DatabaseThreadPool(threads=1)
+        """Runs the handles' lookups, which mustn't wait while the relay waits for a lock."""
         self.url = self._connections.url.render_as_string()
         """The URL for display, with its password masked."""
         self.name = f"outbox-{xxh3(self._location().encode()):016x}"
@@ -206,17 +211,18 @@ class ApplicationOutbox:
         """See `TaskOutbox`."""
         return await self._run(partial(self._select_tasks, topics, count, size))
 
-    async def holds_any(self, task_ids: Sequence[str]) -> bool:
-        """See `TaskStore.outboxes`."""
-        return await self._run(partial(self._select_any, task_ids))
-
-    async def with_older_rows(self, rows: Sequence[OutboxRow], topics: range) -> list[OutboxRow]:
+    async def rows_of(self, task_ids: Collection[str], count: int) -> list[OutboxRow]:
         """See `TaskOutbox`."""
-        return await self._run(partial(self._select_with_older, rows, topics))
+        select = partial(self._select_by_task, task_ids, ALL_TASKS, count)
+        return await self._readers.run(partial(self._call, select, is_check=False))
 
-    async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
+    async def places_of(self, task_ids: Collection[str], topics: range) -> list[OutboxRow]:
         """See `TaskOutbox`."""
-        await self._run(partial(self._update, rows, topic))
+        return await self._run(partial(self._select_by_task, task_ids, topics, None))
+
+    async def move(self, topics: Mapping[OutboxRow, int]) -> None:
+        """See `TaskOutbox`."""
+        await self._run(partial(self._update, topics))
 
     async def close(self) -> None:
         """Close the connections, once the query in progress has finished."""
@@ -259,30 +265,41 @@ class ApplicationOutbox:
                 query = first.where(columns.topic >= band + BAND_WIDTH)
         return [band for _, band in sorted(heads)]
 
-    def _select_any(self, task_ids: Sequence[str]) -> bool:
+    def _select_by_task(
+        self, task_ids: Collection[str], topics: range, count: int | None
+    ) -> list[OutboxRow]:
+        """Return the tasks' oldest `count` rows, or else all of them without their records."""
         columns = self._table.c
-        prefix = sa.func.substr(columns.id, 1, ID_PREFIX_LENGTH)
-        is_wanted = prefix.in_([id_prefix(id) for id in task_ids])
-        query = sa.select(columns.position).where(sa.text(IS_TASK), is_wanted).limit(1)
+        prefixes = sorted(set(map(id_prefix, task_ids)))
+        rows: list[OutboxRow] = []
         with self._connections.connect() as connection:
-            return connection.execute(query).first() is not None
+            for start in range(0, len(prefixes), PREFIXES_PER_QUERY):
+                # The ranges let the database use the index of IDs, and the list is much faster if
+                # the table lacks it. Our prefixes are hexadecimal, so they need no escaping.
+                chunk = prefixes[start : start + PREFIXES_PER_QUERY]
+                ranges = " OR ".join(f"(id > '{each}' AND id < '{each}g')" for each in chunk)
+                listed = ", ".join(f"'{each}'" for each in chunk)
+                condition = f"substr(id, 1, {ID_PREFIX_LENGTH}) IN ({listed}) AND ({ranges})"
+                # We sort and filter the few matches here, because the database might otherwise
+                # prefer the index of topics or positions, and read a whole backlog.
+                query = sa.select(columns.id, columns.topic, columns.position)
+                for id, topic, position in connection.execute(
+                    query.where(sa.text(IS_TASK), sa.text(condition))
+                ):
+                    if topic in topics:
+                        rows.append(OutboxRow(id, str(topic), b"", position))
+            rows.sort(key=lambda row: row.position)
+            if count is None or not rows:
+                return rows
 
-    def _select_with_older(self, rows: Sequence[OutboxRow], topics: range) -> list[OutboxRow]:
-        """Return those of `rows` that would overtake a row of the same task left in `topics`."""
-        columns = self._table.c
-        # A row's ID starts with a hash of its task's ID.
-        prefixes = {row: row.id[:ID_PREFIX_LENGTH] for row in rows}
-        query = sa.select(columns.id, columns.position).where(
-            sa.text(IS_TASK),
-            columns.topic.between(topics.start, topics.stop - 1),
-            sa.func.substr(columns.id, 1, ID_PREFIX_LENGTH).in_(list(prefixes.values())),
-            columns.position.not_in([row.position for row in rows]),
-        )
-        with self._connections.connect() as connection:
-            newest_first = connection.execute(query.order_by(columns.position.desc()))
-            # The last row of each task overwrites the others, which leaves the oldest.
-            oldest = {id[:ID_PREFIX_LENGTH]: position for id, position in newest_first}
-        return [row for row in rows if oldest.get(prefixes[row], row.position) < row.position]
+            oldest = {row.position: row.id for row in rows[:count]}
+            query = sa.select(columns.id, columns.topic, columns.record, columns.position)
+            query = query.where(columns.position.in_(list(oldest))).order_by(columns.position)
+            return [
+                OutboxRow(id, str(topic), record, position)
+                for id, topic, record, position in connection.execute(query)
+                if id == oldest[position]  # SQLite may have reused the position meanwhile.
+            ]
 
     def _select_tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
         """Return up to `count` task rows that fit into `size` bytes. The first always fits."""
@@ -308,12 +325,14 @@ class ApplicationOutbox:
             if topic in topics  # SQLite may have reused the position meanwhile.
         ]
 
-    def _update(self, rows: Sequence[OutboxRow], topic: int) -> None:
+    def _update(self, topics: Mapping[OutboxRow, int]) -> None:
         # The IDs and the hint are there for the same reasons as in `_delete`.
         statement = self._table.update().where(
-            self._table.c.position.in_([row.position for row in rows]),
-            self._table.c.id.in_([row.id for row in rows]),
+            self._table.c.position.in_([row.position for row in topics]),
+            self._table.c.id.in_([row.id for row in topics]),
         )
+        cases = " ".join(f"WHEN {row.position:d} THEN {topic:d}" for row, topic in topics.items())
+        topic = sa.text(f"CASE position {cases} END")
         if self._connections.kind == "mysql":
             statement = statement.with_hint("FORCE INDEX (PRIMARY)")
         with self._connections.transaction() as connection:

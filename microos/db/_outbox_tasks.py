@@ -4,9 +4,10 @@
                                                              └─▶ postpone the rejected ones
 
 Only the queue implements a task's options, so every row moves there as soon as it fits, even if it
-isn't due. In the table, it couldn't be cancelled or overtake anything, and the queue might forget
-the task that it depends on or duplicates. The queue keeps each row's ID as a receipt, so a row that
-is relayed twice has no further effect, whatever has become of its task.
+isn't due. In the table, it couldn't overtake anything, and the queue might forget the task that it
+depends on or duplicates. The queue keeps each row's ID as a receipt, so a row that is relayed twice
+has no further effect, whatever has become of its task. That lets a handle relay its own task's rows
+(`task/_outboxes.py`).
 
 Tasks share the columns of events, so the indexed `topic` column has to sort them. Each function has
 a *band* of negative topics, and a task's offset within it encodes its priority or due time
@@ -16,7 +17,7 @@ quota runs short, the sections whose rows lose the least by waiting stop first (
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import inf
 from typing import NamedTuple, Protocol
@@ -30,9 +31,11 @@ from microos._base.hashing import xxh3
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.batches import in_batches
+from microos.db._application import ApplicationFinder
 from microos.db._outbox import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
 from microos.errors import (
     MicroosError,
+    NoMemberError,
     NoQuorumError,
     RemoteProtocolError,
     UnauthorizedError,
@@ -40,16 +43,22 @@ from microos.errors import (
 )
 from microos.task._commands import ACCEPTED, EnqueueTask
 from microos.task._handle import TIMEOUT
-from microos.task._record import UnixTime, check_task_name
+from microos.task._outboxes import ROWS_MAX, WaitingTask
+from microos.task._record import TaskReference, UnixTime, check_task_name, task_key
 from microos.task._store import QuotaUsage, TaskStore
 from microos.task._table import RECORD_OVERHEAD
 from microos.task._tasks import enqueue_error
 
 BAND_WIDTH = 1 << 32
 
+ALL_TASKS = range(-(1 << 63), 0)
+
 # The offsets within a band. Those below `LINKED` are for positive priorities, highest first.
 LINKED = limits.TASK_PRIORITY_MAX
-"""Tasks with `id` or `after`. They share one offset, so requests for one ID arrive in order."""
+"""Tasks with `id` or `after`. They share one offset, so requests for one ID arrive in order.
+
+The relay moves those that aren't due on to `DELAYED` if they have to wait (`TaskRelay._park`).
+"""
 ORDINARY = LINKED + 1
 """Priority 0, which the negative priorities follow."""
 DELAYED = ORDINARY + limits.TASK_PRIORITY_MAX + 1
@@ -163,14 +172,55 @@ class TaskOutbox(Protocol):
     async def tasks(self, topics: range, count: int, size: int) -> list[OutboxRow]:
         """Return up to `count` rows: one, or as many as take `size` bytes in the queue."""
 
-    async def with_older_rows(self, rows: Sequence[OutboxRow], topics: range) -> list[OutboxRow]:
-        """Return those of `rows` for whose task `topics` has an older row that isn't among them."""
+    async def rows_of(self, task_ids: Collection[str], count: int) -> list[OutboxRow]:
+        """Return the oldest `count` rows whose IDs start like those of these tasks, in order."""
 
-    async def move(self, rows: Sequence[OutboxRow], topic: int) -> None:
+    async def places_of(self, task_ids: Collection[str], topics: range) -> list[OutboxRow]:
+        """Like `rows_of`, but return all such rows within `topics`, without their records."""
+
+    async def move(self, topics: Mapping[OutboxRow, int]) -> None:
         """Change the `topic` of rows."""
 
     async def remove(self, rows: Sequence[OutboxRow]) -> None:
         """Delete rows whose tasks have been enqueued."""
+
+
+class WaitingTasks:
+    """The `TaskRows` of a table, through which handles reach the tasks in it."""
+
+    def __init__(
+        self, outbox: TaskOutbox, tasks: TaskStore, application: ApplicationFinder
+    ) -> None:
+        self._outbox = outbox
+        self._clock = tasks.kernel.runtime.clock
+        self._application = application
+
+    async def find(self, tasks: Sequence[TaskReference]) -> list[WaitingTask]:
+        wanted = set(tasks)
+        now = self._clock.wall()
+        found = []
+        for row in await self._outbox.rows_of([task.id for task in tasks], ROWS_MAX):
+            try:
+                task = _parse(row)
+            except (RemoteProtocolError, ValueError):
+                continue  # The relay reports it.
+            id, name = task.request.id, task.request.name
+            if TaskReference(id, name) in wanted or TaskReference(id) in wanted:
+                is_parked = _is_delayed(row) and task.request.has_own_id
+                request = _request_of(row, task, now)
+                found.append(WaitingTask(request, task.added, is_parked, self, row))
+        return found
+
+    async def remove(self, tasks: Sequence[WaitingTask]) -> None:
+        await self._outbox.remove([task.row for task in tasks])
+
+    async def require_application(self) -> None:
+        if not await self._application.search():
+            raise NoMemberError(
+                f"cannot take a task out of the outbox {self._outbox.table_name!r}, because this "
+                "process hasn't joined the application's cluster; set MICROOS_DATA_DIR, "
+                "MICROOS_NODE or MICROOS_SEEDS as for your application"
+            )
 
 
 class TaskRelay:
@@ -191,10 +241,11 @@ class TaskRelay:
         """Relay tasks until cancelled. Raises if the database is unavailable."""
         while True:
             page: dict[OutboxRow, OutboxTask] = {}
+            parked = 0
             for band in await self._outbox.bands():
                 if self._clock.now() >= self._paused_until.get(band, -inf):
                     with self._pausing_on_error([band]):
-                        await self._add_rows(band, page)
+                        parked += await self._add_rows(band, page)
 
             # Keep the order of the calls, even across functions. A task would otherwise be rejected
             # because its dependency is yet to come.
@@ -203,12 +254,13 @@ class TaskRelay:
             for batch in _batches({row: page[row] for row in rows}):
                 with self._pausing_on_error({_band_of_row(row) for row in batch}):
                     await self._hold_back_overtakers(batch)
+                    await self._hold_back_dependents(batch)
                     if batch:
                         accepted += await self._enqueue(batch)
                     continue
                 break  # The remaining rows must not overtake the batch that has failed.
 
-            if accepted < PAGE_SIZE:
+            if accepted < PAGE_SIZE and not parked:
                 interval = POLL_INTERVAL / 2 if page else POLL_INTERVAL
                 await self._clock.sleep_until(self._clock.now() + interval)
 
@@ -227,11 +279,14 @@ class TaskRelay:
     def _pause(self, band: int) -> None:
         self._paused_until[band] = self._clock.now() + SLOW_POLL_INTERVAL
 
-    async def _add_rows(self, band: int, page: dict[OutboxRow, OutboxTask]) -> None:
-        """Add a function's next rows to a page, as far as the queue has room for them."""
+    async def _add_rows(self, band: int, page: dict[OutboxRow, OutboxTask]) -> int:
+        """Add a function's next rows to a page as far as they fit; return how many were parked."""
+        parked = 0
         size_of_others = _size_of(page)
         blocked_name = ""
-        for section in _sections(band, self._clock.wall()):
+        sections = _sections(band, self._clock.wall())
+        not_due = sections[-1]
+        for section in sections:
             # A band is only a hash, so the name has to come from a row.
             first = await self._first_task(band, section)
             if first is None:
@@ -242,9 +297,13 @@ class TaskRelay:
             # space, but only this function's count as its usage.
             size = _size_of(page)
             used = usage.used + size - size_of_others
-            room = section.room(replace(usage, used=used, free=usage.free - size))
+            usage = replace(usage, used=used, free=usage.free - size)
+            room = section.room(usage)
             if room > 0:
-                page |= await self._read(band, section, min(room, limits.EVENT_BATCH_BYTES))
+                rows = await self._read(band, section, min(room, limits.EVENT_BATCH_BYTES))
+                if band + LINKED in section.topics and not_due.room(usage) < _size_of(rows):
+                    parked += await self._park(band, rows, not_due.topics)
+                page |= rows
             elif section.is_due:
                 blocked_name = name
 
@@ -254,28 +313,93 @@ class TaskRelay:
             self._note_lack_of_room(band, blocked_name)
         else:
             self._full_since.pop(band, None)
+        return parked
+
+    async def _park(self, band: int, rows: dict[OutboxRow, OutboxTask], not_due: range) -> int:
+        """Move rows that aren't due among the delayed ones, and return how many there were.
+
+        Tomorrow's reminders would otherwise use up the room of today's tasks with an ID, and then
+        block them. A row whose ID the queue knows can't wait, because it replaces or duplicates
+        that task, and because handles that find the older task wouldn't look any further.
+        """
+        topics = {}
+        keys = {}
+        for row, task in rows.items():
+            request = task.request
+            if request.due is None or request.after:
+                continue
+            if (topic := band + _delayed_offset(request.due)) in not_due:
+                topics[row] = topic
+                keys[row] = task_key(request.name, request.id)
+        known = await self._tasks.known(list(keys.values()), self._clock.now() + TIMEOUT)
+        topics = {row: topic for row, topic in topics.items() if keys[row] not in known}
+        if topics:
+            await self._outbox.move(topics)
+        for row in topics:
+            del rows[row]
+        return len(topics)
 
     async def _hold_back_overtakers(self, batch: dict[OutboxRow, OutboxTask]) -> None:
-        """Postpone the rows for whose task ID an older row has been postponed.
+        """Postpone the rows for whose task ID an older row is postponed, or any row is parked.
 
-        If they went first, the older one would replace them later, or count as their duplicate.
+        If they went first, the older one would replace them later, or count as their duplicate. And
+        they might run although a parked row replaces them.
         """
-        with_own_id = [row for row, task in batch.items() if task.request.has_own_id]
+        with_own_id = {
+            row: task.request.id for row, task in batch.items() if task.request.has_own_id
+        }
         for band in sorted(set(map(_band_of_row, with_own_id))):
-            rows = [row for row in with_own_id if _band_of_row(row) == band]
-            postponed = range(band + POSTPONED, band + BAND_WIDTH)
-            if overtakers := await self._outbox.with_older_rows(rows, postponed):
-                await self._postpone(band, overtakers, seconds=1.0)
-            for row in overtakers:
+            ids = {row: id for row, id in with_own_id.items() if _band_of_row(row) == band}
+            waiting = range(band + DELAYED, band + BAND_WIDTH)
+            in_batch = {row.id for row in ids}
+            places = await self._outbox.places_of(list(ids.values()), waiting)
+            others = _by_prefix(each for each in places if each.id not in in_batch)
+
+            # The parked rows are postponed to the same second, so that all arrive together.
+            held = []
+            for row, id in ids.items():
+                siblings = others.get(id_prefix(id), [])
+                parked = list(filter(_is_delayed, siblings))
+                if parked or any(each.position < row.position for each in siblings):
+                    held += [row, *parked]
+                    del batch[row]
+            if held:
+                await self._postpone(band, held, seconds=1.0)
+
+    async def _hold_back_dependents(self, batch: dict[OutboxRow, OutboxTask]) -> None:
+        """Postpone the rows whose dependencies are still in the table, and hurry those along.
+
+        The queue would reject such a row, or mistake an older task with that ID for its dependency.
+        """
+        ids = {each.id for task in batch.values() for each in task.request.after}
+        if not ids:
+            return
+        places = _by_prefix(await self._outbox.places_of(ids, ALL_TASKS))
+        in_batch = {row.id for row in batch}
+        now = self._clock.wall()
+        topics = {}
+        for row, task in list(batch.items()):
+            waiting = [
+                other
+                for dependency in task.request.after
+                for other in places.get(id_prefix(dependency.id), [])
+                if other.id not in in_batch
+                and (dependency.name is None or band_of(dependency.name) == _band_of_row(other))
+            ]
+            for other in filter(_is_delayed, waiting):
+                if len(topics) < PAGE_SIZE:  # The others have their turn on the next attempt.
+                    topics[other] = _band_of_row(other) + int(now)
+            if any(other.position < row.position for other in waiting):
+                topics[row] = _postponed_topic(_band_of_row(row), now, self._age(task) / 4)
+                in_batch.remove(row.id)
                 del batch[row]
+        if topics:
+            await self._outbox.move(topics)
 
     async def _enqueue(self, batch: dict[OutboxRow, OutboxTask]) -> int:
         """Enqueue rows with one commit, and return how many the queue has accepted."""
         now = self._clock.wall()
-        requests = []
-        for row, task in batch.items():
-            has_expired = task.request.expires is not None and task.request.expires <= now
-            requests.append(replace(task.request, receipt=row.id, has_expired=has_expired))
+        requests = [_request_of(row, task, now) for row, task in batch.items()]
         result = await self._tasks.submit(requests, TIMEOUT)
 
         accepted: list[OutboxRow] = []
@@ -344,8 +468,8 @@ class TaskRelay:
         return tasks
 
     async def _postpone(self, band: int, rows: Sequence[OutboxRow], seconds: float) -> None:
-        due = self._clock.wall() + min(max(1.0, seconds), POSTPONEMENT_MAX)
-        await self._outbox.move(rows, band + int(due))
+        topic = _postponed_topic(band, self._clock.wall(), seconds)
+        await self._outbox.move(dict.fromkeys(rows, topic))
 
     def _note_lack_of_room(self, band: int, name: str) -> None:
         """Report a band once `_add_rows` has found no room for it for `ROOM_PATIENCE` seconds."""
@@ -384,7 +508,27 @@ def _parse(row: OutboxRow) -> OutboxTask:
     if not 0 < len(row.id) <= limits.NAME_LENGTH:
         raise ValueError(f"a row's ID must have 1 to {limits.NAME_LENGTH} characters")
     # A row that named an account would use up that account's share of the quota.
-    return replace(task, request=replace(task.request, account=""))
+    return replace(task, request=replace(task.request, account="", is_being_cancelled=False))
+
+
+def _request_of(row: OutboxRow, task: OutboxTask, now: float) -> EnqueueTask:
+    has_expired = task.request.expires is not None and task.request.expires <= now
+    return replace(task.request, receipt=row.id, has_expired=has_expired)
+
+
+def _postponed_topic(band: int, now: float, seconds: float) -> int:
+    return band + int(now + min(max(1.0, seconds), POSTPONEMENT_MAX))
+
+
+def _by_prefix(rows: Iterable[OutboxRow]) -> dict[str, list[OutboxRow]]:
+    groups: dict[str, list[OutboxRow]] = {}
+    for row in rows:
+        groups.setdefault(row.id[:ID_PREFIX_LENGTH], []).append(row)
+    return groups
+
+
+def _is_delayed(row: OutboxRow) -> bool:
+    return DELAYED <= int(row.topic) % BAND_WIDTH < POSTPONED
 
 
 def _batches(page: dict[OutboxRow, OutboxTask]) -> Iterator[dict[OutboxRow, OutboxTask]]:

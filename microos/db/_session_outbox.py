@@ -271,6 +271,7 @@ class Outbox:
         for request in requests:
             # Several rows may have the same task ID. The relay finds them by their common prefix.
             row_id = id_prefix(request.id) + self._entropy(10).hex()
+            self._tasks.outboxes.expect(request, row_id)
             record = encode(OutboxTask(request, now))
             rows.append({"id": row_id, "topic": topic_of(request), "record": record})
             ids.append(request.id)

@@ -54,6 +54,8 @@ class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Whether `expires` passed while that row was in the outbox."""
     account: Text = ""
     """The account that sent the request through the HTTP API or a command, if any."""
+    is_being_cancelled: bool = False
+    """Whether the next operation cancels this row's task, so that nothing may reject the row."""
 
 
 class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):

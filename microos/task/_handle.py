@@ -29,7 +29,7 @@ from microos._base.values.secrets import (
     without_marker,
 )
 from microos._base.values.times import Duration, Instant
-from microos._endpoints.endpoint import TypedContract
+from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._kernel.execution.handle import Handle, in_caller, in_node
 from microos.errors import (
     ConflictError,
@@ -46,6 +46,7 @@ from microos.rpc.failure import frame_to_error, shown_fields
 from microos.rpc.messages import FailureFrame
 from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
 from microos.task._current import running_attempt
+from microos.task._outboxes import OUTBOX_BACKOFF, superseding
 from microos.task._record import (
     DECLARED_ERROR,
     FINISHED,
@@ -57,6 +58,7 @@ from microos.task._record import (
     TaskStep,
     has_json_arguments,
     id_of,
+    task_key,
 )
 from microos.task._rejections import describe_rejection, holds_rejection
 from microos.task._results import TaskOutcome, TaskResults, outcome_of
@@ -70,6 +72,9 @@ TIMEOUT = 5.0
 
 RESPONSE_GRACE = 1.0
 """Seconds beyond its timeout for which `result` waits for a member to report the task's state."""
+
+RELAY_GRACE = 1.0
+"""Seconds for which a lookup waits for an outbox's relay, since the queue knows more than a row."""
 
 _decode_failure: Decoder[FailureFrame] = Decoder(FailureFrame)
 
@@ -128,7 +133,7 @@ class TaskHandle(Handle, Generic[R]):
             RejectedError: With reason `unknown_task`, if there is no such task or it has expired.
             UnauthorizedError: If the access policy denies `task.read/NAME`.
             NoQuorumError: If no member responds in time.
-            UnavailableError: If the task is still in one of this node's outboxes by then.
+            UnavailableError: If the task may be in an outbox whose database is down.
         """
         require_seconds("timeout", timeout)
         return (await self._find(self._clock.now() + timeout)).status
@@ -142,7 +147,7 @@ class TaskHandle(Handle, Generic[R]):
             timeout: Seconds to wait for a response. Defaults to 5.
 
         Raises:
-            RejectedError, UnauthorizedError, NoQuorumError: As for `status`.
+            RejectedError, UnauthorizedError, NoQuorumError, UnavailableError: As for `status`.
         """
         require_seconds("timeout", timeout)
         found = await self._find(self._clock.now() + timeout, wants_record=True)
@@ -218,6 +223,7 @@ class TaskHandle(Handle, Generic[R]):
             UnauthorizedError: If the access policy denies `task.write/NAME`.
             NoQuorumError, UncertainError: As for `Tasks.enqueue`. It is safe to call this again.
             RejectedError: As for `status`, if the handle came from `Tasks.get`.
+            UnavailableError: As for `status`.
             ConflictError: If the task is a compensation that is still blocked.
         """
         return await self._change("cancel", timeout)
@@ -284,6 +290,13 @@ class TaskHandle(Handle, Generic[R]):
     def _may_be_in_outbox(self) -> bool:
         return bool(self._store.outboxes) and not self._is_known
 
+    async def _is_expected(self, deadline: float) -> bool:
+        """Return whether a row from this node may supersede the task that the queue knows."""
+        outboxes = self._store.outboxes
+        if not outboxes.may_expect(self.id):
+            return False
+        return bool(await outboxes.expected([self._reference], deadline))
+
     async def _change(self, action: TaskAction, timeout: float) -> bool:
         # The change may free the ID, after which this handle must find whichever task has it.
         self._is_original = False
@@ -294,10 +307,29 @@ class TaskHandle(Handle, Generic[R]):
         self, action: str, request: ChangeTask | RescheduleTask, timeout: float
     ) -> bool:
         deadline = self._clock.now() + timeout
-        result = await self._store.submit([request], timeout)
-        if "ignored" in result.verdicts and self._may_be_in_outbox:
-            await self._store.wait_until_relayed([self.id], deadline)
+        outboxes = self._store.outboxes
+        task = TaskReference(self.id, request.name)
+
+        result = None
+        needs_outbox = await self._is_expected(deadline)
+        if not needs_outbox:
+            result = await self._store.submit([request], timeout)
+            if "ignored" in result.verdicts and self._may_be_in_outbox:
+                # Either the task is in the wrong state, or it wasn't in the queue. In that case,
+                # it is still in the outbox, or has arrived just now.
+                key = task_key(request.name, self.id)
+                needs_outbox = not await self._store.known([key], deadline)
+                result = None
+        if needs_outbox and action == "retry":
+            _, is_in_outbox = await self._look_up(deadline)
+            if is_in_outbox:
+                return False  # It hasn't even started.
+        elif needs_outbox:
+            cancels = action in ("cancel", "delete")
+            result = await outboxes.relay([task], deadline, request, cancels=cancels)
+        if result is None:
             result = await self._store.submit([request], max(0.0, deadline - self._clock.now()))
+
         if "forbidden" in result.verdicts:
             raise _forbidden_error(action, self.id)
         if result.lacks_room:
@@ -306,7 +338,10 @@ class TaskHandle(Handle, Generic[R]):
 
     async def _writable_name(self, timeout: float) -> str:
         require_seconds("timeout", timeout)
-        name = self._reference.name or (await self.status(timeout=timeout)).name
+        name = self._reference.name
+        if name is None:
+            found, _ = await self._look_up(self._clock.now() + timeout)
+            name = self._require(found).status.name
         self._store.kernel.access.require("task.write", name)
         return name
 
@@ -314,7 +349,7 @@ class TaskHandle(Handle, Generic[R]):
         # A task that the caller has just created is rejected even if it happens to be quick, so
         # that the mistake shows in every test.
         if not self.created:
-            found = await self._find_outcome(self._clock.now() + TIMEOUT)
+            found, _ = await self._find_outcome(self._clock.now() + TIMEOUT)
             if found.record is not None and found.record.state in FINISHED:
                 return outcome_of(found.record)
         raise RuntimeError(
@@ -326,7 +361,9 @@ class TaskHandle(Handle, Generic[R]):
     async def _wait(self, timeout: float) -> TaskOutcome:
         """Wait for the task's outcome, or raise `UncertainError` if it doesn't finish in time."""
         deadline = self._clock.now() + timeout
-        name = self._reference.name
+        # The long poll only knows the queue, where an older task may have our ID.
+        name = None if self._store.outboxes.may_expect(self.id) else self._reference.name
+        retries = 0
         while True:
             # Usually, a shared long poll delivers the outcome. It needs the function's name, which
             # a handle that has only an ID learns from the lookup below.
@@ -341,19 +378,25 @@ class TaskHandle(Handle, Generic[R]):
             # The poll was skipped, timed out or couldn't tell, so look the task up. This may
             # outlast the deadline, so that even a timeout of 0 finds the outcome or the state.
             lookup_deadline = max(deadline, self._clock.now()) + RESPONSE_GRACE
-            found = await self._find_outcome(lookup_deadline)
+            found, is_in_outbox = await self._find_outcome(lookup_deadline)
             if found.record is not None and found.status.state in FINISHED:
                 return outcome_of(found.record)
             if self._clock.now() >= deadline:
                 raise _unfinished_error(self.id, found.status, timeout)
 
-            # The task is unfinished and there is time left, so go back to the long poll.
-            name = found.status.name
+            # The task is unfinished and there is time left, so go back to the long poll, unless
+            # that can't see it yet.
+            name = None if is_in_outbox else found.status.name
+            if is_in_outbox:
+                retry_at = self._clock.now() + OUTBOX_BACKOFF.delay(retries)
+                await self._clock.sleep_until(min(retry_at, deadline))
+                retries = min(retries + 1, 10)
 
-    async def _find_outcome(self, deadline: float) -> FoundTask:
-        """Like `_find`, but never raise an error that would deny that the task has run."""
+    async def _find_outcome(self, deadline: float) -> tuple[FoundTask, bool]:
+        """Like `_look_up`, but never raise an error that would deny that the task has run."""
         try:
-            return await self._find(deadline, wants_record=True)
+            found, is_in_outbox = await self._look_up(deadline, wants_record=True)
+            return self._require(found), is_in_outbox
         except (UnavailableError, RejectedError) as error:
             has_vanished = error.reason == "unknown_task" and self._is_known
             if isinstance(error, RejectedError) and not has_vanished:
@@ -362,18 +405,51 @@ class TaskHandle(Handle, Generic[R]):
             raise UncertainError(message) from error
 
     async def _find(self, deadline: float, *, wants_record: bool = False) -> FoundTask:
+        now = self._clock.now()
+        wait_until = now + min(RELAY_GRACE, (deadline - now) / 2)
+        found, _ = await self._look_up(deadline, wants_record=wants_record, wait_until=wait_until)
+        return self._require(found)
+
+    async def _look_up(
+        self, deadline: float, *, wants_record: bool = False, wait_until: float = -inf
+    ) -> tuple[FoundTask | None, bool]:
+        """Return the task, if there is one, and whether it is still in an outbox.
+
+        Args:
+            wait_until: Until when to wait for a task that is about to leave the outbox.
+        """
         lookup = TaskLookup(self._reference, wants_record)
-        found = await self._store.find(lookup, deadline)
-        if found is None and self._may_be_in_outbox:
-            await self._store.wait_until_relayed([self.id], deadline)
+        if not await self._is_expected(deadline):
             found = await self._store.find(lookup, deadline)
+            if found is not None or not self._may_be_in_outbox:
+                self._is_known |= found is not None
+                return found, False
+
+        while True:
+            rows = await self._store.outboxes.not_received(self._reference, deadline)
+            found = await self._store.find(lookup, deadline)
+            row = superseding(rows, None if found is None else found.status.state)
+            if row is None:
+                self._is_known |= found is not None
+                return found, False
+            retry_at = self._clock.now() + OUTBOX_BACKOFF.delay(1)
+            if row.is_parked or retry_at >= wait_until:
+                break
+            await self._clock.sleep_until(retry_at)
+
+        self._store.kernel.access.require("task.read", row.request.name)
+        task = row.as_record()
+        # Only the queue knows what the workers declare, so a stub has to assume the worst.
+        takes_secrets = not isinstance(self._contract, Endpoint) or self._contract.takes_secrets
+        return FoundTask(task.status(self.id), task, takes_secrets), True
+
+    def _require(self, found: FoundTask | None) -> FoundTask:
         if found is None:
             raise RejectedError(
                 f"there is no task with the ID {self.id!r}; it was never enqueued, was deleted, or "
                 "finished more than `task.result_ttl` ago",
                 reason="unknown_task",
             )
-        self._is_known = True
         return found
 
 

@@ -34,11 +34,11 @@ class Lifecycle:
         self._dependencies = dependencies
         self._sagas = sagas
 
-    def admit(self, key: str, task: TaskRecord) -> Verdict:
+    def admit(self, key: str, task: TaskRecord, *, needs_room: bool = True) -> Verdict:
         """Store a new, replaced or retried task, if its function has room for it."""
         task.serial = self._entry.next_serial()
         has_kept_space = task.compensates is not None
-        if not has_kept_space and self._tasks.exceeds_share(key, task):
+        if needs_room and not has_kept_space and self._tasks.exceeds_share(key, task):
             return "full"
         self._dependencies.unblock(key)  # The task that this one replaces may have been blocked.
 

@@ -59,6 +59,11 @@ def event_key(topic: str, id: str) -> str:
     return f"\0{topic}\0{id}"
 
 
+def receipt_key(name: str, receipt: str) -> str:
+    """Return the key under which an outbox's row is remembered, like an event without a topic."""
+    return event_key("", f"{name}\0{receipt}")
+
+
 def is_event_key(key: str) -> bool:
     return key.startswith("\0")
 

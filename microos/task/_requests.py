@@ -1,5 +1,7 @@
 """How the state machine applies requests to enqueue, cancel, retry, delete or reschedule a task."""
 
+from msgspec.structs import replace
+
 from microos._base import limits
 from microos.task._commands import ACCEPTED, ChangeTask, EnqueueTask, RescheduleTask, Verdict
 from microos.task._dependencies import Dependencies
@@ -11,7 +13,7 @@ from microos.task._record import (
     TaskRecord,
     TaskReference,
     TaskRouting,
-    event_key,
+    receipt_key,
     task_key,
 )
 from microos.task._sagas import forbids
@@ -67,7 +69,7 @@ class TaskRequests:
             routing=TaskRouting(request.region),
             account=request.account,
         )
-        return self._lifecycle.admit(key, task)
+        return self._lifecycle.admit(key, task, needs_room=not request.is_being_cancelled)
 
     def enqueue_once(self, request: EnqueueTask) -> Verdict:
         """Enqueue an outbox's row at most once, by remembering its receipt.
@@ -75,11 +77,12 @@ class TaskRequests:
         The task's ID can't detect a repeated row, because cancelling a task frees its ID. A row
         that was relayed twice would then bring the cancelled task back.
         """
-        # A receipt is remembered like the ID of a delayed event, under a topic that can't exist.
-        key = event_key("", f"{request.name}\0{request.receipt}")
+        key = receipt_key(request.name, request.receipt)
         if self._tasks.knows(key):
             return "ignored"
         verdict = self.enqueue(request)
+        if request.is_being_cancelled and verdict not in ACCEPTED:
+            verdict = self._enqueue_to_cancel(request)
         if verdict == "done" and request.has_expired:
             # Free its ID now. A later row with that ID would otherwise be dropped as the duplicate
             # of a task that is never going to run.
@@ -90,6 +93,18 @@ class TaskRequests:
         if verdict in ACCEPTED:
             self._tasks.remember(key, TaskRecord(request.name), self._entry.uptime)
         return verdict
+
+    def _enqueue_to_cancel(self, request: EnqueueTask) -> Verdict:
+        """Accept a row that `enqueue` has rejected, because its task is never going to run."""
+        if self.enqueue(replace(request, after=())) != "done":
+            return "ignored"  # Its ID belongs to another function, so only the receipt is kept.
+        # A retry still has to wait for the dependencies, which may have arrived by then.
+        key = task_key(request.name, request.id)
+        task = self._tasks[key]
+        keys = [task_key(each.name or request.name, each.id) for each in request.after]
+        task.after = tuple([each for each in keys if each != key])
+        self._tasks.put(key, task)
+        return "done"
 
     def _resolve(self, after: tuple[TaskReference, ...], dependent: str) -> list[str] | Verdict:
         """Return the dependencies' keys, or the verdict if one of them can't be found.

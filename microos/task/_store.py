@@ -4,16 +4,16 @@ operation ─▶ batched with this node's concurrent operations ─▶ one comma
 lookup    ─▶ query, on this node or on a member
 """
 
-from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from itertools import compress
+from typing import Annotated, Any
 
 import msgspec
 import trio
 
-from microos._base.backoff import Backoff
 from microos._base.codec import Decoder, encode
 from microos._base.types import region_of
 from microos._kernel.consensus.ask_member.queries import MemberQuery
@@ -29,7 +29,6 @@ from microos.errors import (
     MicroosError,
     NoMemberError,
     RejectedError,
-    UnavailableError,
     UncertainError,
 )
 from microos.router._imports import ImportRule
@@ -42,6 +41,7 @@ from microos.task._commands import (
     Verdict,
 )
 from microos.task._entry import TasksChanged
+from microos.task._outboxes import Outboxes
 from microos.task._record import (
     WAITING,
     CompensatedTask,
@@ -61,8 +61,9 @@ POLL_WAIT = 10.0
 STALE_CHECK_INTERVAL = 2.0
 """Seconds between the checks of a waiting long poll that its member still has a leader."""
 
-OUTBOX_BACKOFF = Backoff(0.05, 5.0)
-"""The intervals at which to check whether a task has left an outbox."""
+KEYS_PER_QUERY = 512
+
+_Keys = Annotated[list[str], msgspec.Meta(max_length=KEYS_PER_QUERY)]
 
 
 class QuotaUsage(msgspec.Struct, frozen=True, array_like=True):
@@ -108,9 +109,8 @@ class TaskStore:
         """Returns whether this is a script in a cluster that no application has ever served."""
         self.after_enqueue: Callable[[Any], Coroutine[Any, Any, None]] | None = None
         """Receives each new `TaskHandle` before `enqueue` returns. Django's tests wait in it."""
-        self.outboxes: list[Callable[[Sequence[str]], Awaitable[bool]]] = []
-        """For each open outbox, returns whether it holds a task with one of the given IDs."""
 
+        self.outboxes = Outboxes(kernel, self.submit, self.known)
         self._clock = kernel.runtime.clock
         self._changed_at = self._clock.now()
         """When the state machine last changed, from which `uptime` extrapolates."""
@@ -137,6 +137,13 @@ class TaskStore:
             Decoder[str](TaskName),
             Decoder[QuotaUsage](QuotaUsage),
             self._measure_room,
+        )
+        self._known_keys = MemberQuery(
+            kernel,
+            "microos.task.known",
+            Decoder[list[str]](_Keys),
+            Decoder[list[bool]](list[bool]),
+            self._look_up_keys,
         )
 
         # A client keeps no copy of the state, and sends its lookups to a member instead.
@@ -176,38 +183,31 @@ class TaskStore:
 
     @in_caller
     async def enqueue(self, requests: Sequence[EnqueueTask], timeout: float) -> TaskVerdicts:
-        """Submit requests that have the same dependencies, which may still be in an outbox."""
+        """Submit requests that have the same dependencies, after the outboxes' rows for them."""
+        if not self.outboxes:
+            return await self.submit(requests, timeout)
         deadline = self._clock.now() + timeout
-        result = await self.submit(requests, timeout)
-        may_be_early = "unknown_dependency" in result.verdicts and "done" not in result.verdicts
-        if not (may_be_early and self.outboxes):
+        dependencies = requests[0].after
+
+        # A committed row was enqueued before this request, so the queue has to see it first.
+        own = [TaskReference(each.id, each.name) for each in requests if each.has_own_id]
+        related = [each for each in (*dependencies, *own) if self.outboxes.may_expect(each.id)]
+        if related and (expected := await in_node(self.outboxes.expected(related, deadline))):
+            await in_node(self.outboxes.relay(expected, deadline))
+
+        result = await self.submit(requests, max(0.0, deadline - self._clock.now()))
+        if "unknown_dependency" not in result.verdicts or "done" in result.verdicts:
             return result
-        await in_node(self.wait_until_relayed([each.id for each in requests[0].after], deadline))
+        await in_node(self.outboxes.relay(dependencies, deadline))
         return await self.submit(requests, max(0.0, deadline - self._clock.now()))
 
-    async def wait_until_relayed(self, task_ids: Sequence[str], deadline: float) -> None:
-        """Wait until none of these tasks is in one of this node's outboxes.
-
-        The queue doesn't know a task whose transaction has only just committed. To report that as
-        "no such task" would tell the caller that it will never run. Ask the queue again afterward
-        even if no row was found, because the relay may have moved it in between.
-
-        Raises:
-            UnavailableError: If a task may still be there at the deadline.
-        """
-        with self._clock.timeout_at(deadline):
-            for holds_any in self.outboxes:
-                retries = 0
-                while await holds_any(task_ids):
-                    await self._clock.sleep_until(self._clock.now() + OUTBOX_BACKOFF.delay(retries))
-                    retries += 1
-            return
-        subject = f"task {task_ids[0]!r}" if len(task_ids) == 1 else "a dependency"
-        raise UnavailableError(
-            f"{subject} isn't in the queue, but may still be waiting in the outbox; try again "
-            "later, and run `microos doctor` if this persists",
-            reason="deadline",
-        )
+    async def known(self, keys: Sequence[str], deadline: float) -> set[str]:
+        """Return those keys of tasks or receipts that the queue stores or remembers."""
+        known: set[str] = set()
+        for start in range(0, len(keys), KEYS_PER_QUERY):
+            page = list(keys[start : start + KEYS_PER_QUERY])
+            known.update(compress(page, await self._known_keys.query(page, deadline)))
+        return known
 
     async def _commit(
         self, requests: list[Sequence[TaskOperation]], timeout: float, session: NodeSession | None
@@ -380,6 +380,9 @@ class TaskStore:
         quota = tasks.state.limits.quota
         free = quota - tasks.backlog_size
         return QuotaUsage(quota, free, tasks.backlogs[name], tasks.scheduled_backlogs[name])
+
+    async def _look_up_keys(self, keys: list[str]) -> list[bool]:
+        return [self.state_machine.tasks.knows(key) for key in keys]
 
     async def _look_up(self, lookup: TaskLookup) -> FoundTask | None:
         key = self._key_of(lookup.task)

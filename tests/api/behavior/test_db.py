@@ -130,3 +130,34 @@ async def test_events_and_tasks_are_committed_in_the_applications_own_session(
     await app.eventually(lambda: node.tasks.search(ship, state="blocked"))
     details = await node.tasks.get(second).details()
     assert (details.arguments, details.after, details.trace) == ({0: 2}, [first], trace)
+
+
+async def test_a_handle_means_the_task_that_was_just_committed(app: App, tmp_path: Path) -> None:
+    engine = sqlalchemy.create_engine(
+        f"sqlite:///{tmp_path}/shop.db", poolclass=sqlalchemy.NullPool
+    )
+    table = microos.db.outbox_table(sqlalchemy.MetaData())
+    table.create(engine)
+    orders = microos.Service("orders")
+
+    @orders.task
+    async def remind(version: str) -> str:
+        return version
+
+    node = await app.open(orders)
+    outbox = await node.db.outbox(engine, table)
+    old = await node.tasks.enqueue(remind, "old", id="r-1", delay=3600)
+
+    with engine.begin() as connection:
+        outbox.enqueue(connection, remind, "replacement", id="r-1", delay=3600, replace=True)
+    assert await old.cancel()
+    assert (await old.details()).arguments == {"version": "replacement"}
+
+    with engine.begin() as connection:
+        outbox.enqueue(connection, remind, "new", id="r-1", delay=3600)
+    assert not (await node.tasks.enqueue(remind, "duplicate", id="r-1")).created
+    assert await old.cancel()
+
+    with engine.begin() as connection:
+        outbox.enqueue(connection, remind, "newest", id="r-1")
+    assert await node.tasks.get("r-1", remind).result() == "newest"

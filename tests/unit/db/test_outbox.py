@@ -7,10 +7,11 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
+from uuid import uuid4
 
 import msgspec
 import pytest
@@ -668,8 +669,7 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
 
             await until(lambda: count_rows(engine) == 3)
             assert {*await enqueued(node, ship)} == {*ids}
-            with pytest.raises(UnavailableError, match="waiting in the outbox"):
-                await node.tasks.get(dependent).status(timeout=1.0)
+            assert (await node.tasks.get(dependent).status(timeout=1.0)).state == "blocked"
             assert (await node.tasks.get("reminder").status()).priority == 7
             for problem in ("the ID 'poison'", "a different function", "dependencies ('late')"):
                 await until(lambda: problem in caplog.text)  # noqa: B023 - it is awaited at once
@@ -856,6 +856,7 @@ def test_the_backlogs_of_several_functions_let_more_urgent_tasks_pass(
             unrelated = outbox.enqueue(connection, ship, b"", delay=3600)
         assert (await tasks.get(urgent).status()).state == "queued"
         assert (await tasks.get(unrelated).status()).state == "scheduled"
+        assert {urgent, unrelated} <= {*await enqueued(cluster[0], None)}
 
     run_cluster(scenario, 1, settings=microos.Settings.lan(task={"quota": limits.MIB}))
 
@@ -949,3 +950,259 @@ def test_a_backlog_waits_for_room_and_is_enqueued_once_although_relays_crash(
     quota = msgspec.structs.replace(SETTINGS.task, quota=limits.MIB)
     settings = msgspec.structs.replace(SETTINGS, task=quota)
     run_cluster(scenario, 7, settings=settings, services=services, first=0, within=300.0)
+
+
+OLDER_TASKS = ("none", "succeeded", "failed", "cancelled", "replaced", "duplicated")
+
+OPERATIONS = (
+    *("status", "details", "result", "cancel", "retry", "delete", "reschedule"),
+    *("depend", "depend in the outbox", "enqueue again", "cancel and retry"),
+)
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_a_handle_means_the_committed_task_and_not_an_older_one(
+    engine: sa.Engine, is_full: bool, is_typed: bool
+) -> None:
+    """Try each operation right after the commit, behind each kind of older task, in both ways."""
+    depot = Service("depot")
+    runs: list[tuple[str, str]] = []
+
+    @depot.task(attempts=1)
+    async def remind(id: str, version: str, padding: bytes = b"") -> str:
+        runs.append((id, version))
+        if version == "failed":
+            raise ValueError(version)
+        return version
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.open(1, client=True)
+        await cluster[1].wait_ready(60)
+        tasks = cluster[1].tasks
+        outbox = await cluster[1].db.outbox(engine, OUTBOX)
+        await cluster[0].db.outbox(engine, OUTBOX)
+        if is_full:
+            with engine.begin() as connection:
+                fillers = [("", "", bytes(2000))] * 400
+                outbox.enqueue_many(connection, remind, fillers, delay=86_400)
+            await cluster.sleep(5)
+        reports: dict[str, list[object]] = {}
+
+        async def enqueue(route: str, id: str, version: str, **options: Any) -> None:
+            if route == "direct":
+                await tasks.enqueue(remind, id, version, id=id, **options)
+                return
+            with engine.begin() as connection:
+                outbox.enqueue(connection, remind, id, version, id=id, **options)
+
+        async def attempt(function: Callable[..., Any], **options: Any) -> Any:
+            try:
+                return await function(**options)
+            except microos.MicroosError as error:
+                return type(error), error.reason
+
+        async def play(route: str, older: str, operation: str) -> None:
+            id = f"{route} {older} {operation}"
+            if older != "none":
+                delay = None if older in ("succeeded", "failed") else 200
+                old = await tasks.enqueue(remind, id, older, id=id, delay=delay)
+                if delay is None:
+                    await attempt(old.result)
+                elif older == "cancelled":
+                    await old.cancel()
+            await enqueue(route, id, "new", delay=150, priority=7, replace=older == "replaced")
+
+            handle = tasks.get(id, remind) if is_typed else tasks.get(id)
+            report: Any = None
+            if operation == "status":
+                status = await handle.status(timeout=0.2)  # The relay has no time to move it.
+                report = status.state, status.priority
+            elif operation == "details":
+                report = (await tasks.get(id, remind).details()).arguments["version"]
+            elif operation.startswith("depend"):
+                way = route if "outbox" in operation else "direct"
+                await enqueue(way, f"{id}!", "dependent", after=[handle])
+                report = await attempt(tasks.get(f"{id}!").result)
+            elif operation == "enqueue again":
+                report = (await tasks.enqueue(remind, id, "again", id=id)).created
+            elif operation == "cancel and retry":
+                report = await handle.cancel(), await handle.retry()
+            else:
+                report = await attempt(getattr(handle, operation))
+            await cluster.sleep(250)
+            reports[id] = [report, await attempt(handle.result, timeout=0)]
+            reports[id] += [version for each, version in runs if each == id]
+
+        async with trio.open_nursery() as nursery:
+            for case in product(("direct", "relayed"), OLDER_TASKS, OPERATIONS):
+                nursery.start_soon(play, *case)
+
+        for older, operation in product(OLDER_TASKS, OPERATIONS):
+            case_name = f"{older} {operation}"
+            assert reports[f"relayed {case_name}"] == reports[f"direct {case_name}"], case_name
+
+    def services(number: int) -> list[Service]:
+        return [depot] if number == 0 else []
+
+    settings = microos.Settings.lan(task={"quota": limits.MIB})
+    run_cluster(scenario, 2, settings=settings, services=services, seeds=1, first=1, within=900.0)
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+@everywhere
+def test_waiting_reminders_let_other_ids_pass_and_any_process_can_change_them(
+    engine: sa.Engine,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        tasks = cluster[0].tasks
+        await cluster[0].db.outbox(engine, OUTBOX)
+        outbox = await cluster[1].db.outbox(engine, OUTBOX)
+        ids = [f"r-{number}" for number in range(500)]
+        with engine.begin() as connection:
+            outbox.enqueue_many(connection, ship, [(bytes(5000),)] * 500, ids=ids, delay=86_400)
+        await cluster.sleep(10)
+        waiting = count_rows(engine)
+        assert waiting > 400
+
+        with engine.begin() as connection:
+            outbox.enqueue(connection, ship, b"", id="today")
+            outbox.enqueue(connection, ship, b"", id="r-499", replace=True)
+            outbox.enqueue(connection, ship, b"", id="r-498")  # A duplicate.
+            outbox.enqueue(connection, ship, b"", id="r-0", replace=True, delay=9e4, priority=3)
+        await cluster.sleep(5)
+        queued = await tasks.search(ship, state="queued")
+        assert {each.id for each in queued} == {"today", "r-499"}
+        assert (await tasks.get("r-0").status()).priority == 3
+
+        assert (await tasks.get("r-497").status()).state == "scheduled"
+        with pytest.raises(UncertainError, match="still scheduled"):
+            await tasks.get("r-497", ship).result(timeout=2)
+        assert count_rows(engine) == waiting - 2
+        assert await tasks.get("r-497").cancel()
+        assert await tasks.get("r-496", ship).cancel()
+        assert (await tasks.get("r-496").status()).state == "cancelled"
+        assert count_rows(engine) == waiting - 4
+
+    run_cluster(scenario, 2, settings=microos.Settings.lan(task={"quota": limits.MIB}))
+
+
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+@pytest.mark.parametrize("obstacle", ["none", "quota", "dependency"])
+def test_a_cancelled_row_stays_cancelled_although_the_relay_has_read_it(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    has_read, is_cancelled = trio.Event(), trio.Event()
+    enqueue = _outbox_tasks.TaskRelay._enqueue
+
+    async def enqueue_late(*arguments: Any) -> int:
+        has_read.set()
+        await is_cancelled.wait()
+        return await enqueue(*arguments)
+
+    monkeypatch.setattr(_outbox_tasks.TaskRelay, "_enqueue", enqueue_late)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        tasks = cluster[0].tasks
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+        with engine.begin() as connection:
+            after = ["missing"] if obstacle == "dependency" else []
+            id = outbox.enqueue(connection, ship, bytes(50_000), after=after)
+        await has_read.wait()
+        if obstacle == "quota":
+            with pytest.raises(UncertainError, match="quota"):
+                await tasks.enqueue_many(ship, [(bytes(10_000),)] * 120)
+
+        assert await tasks.get(id).cancel()
+        is_cancelled.set()
+        await cluster.sleep(5)
+
+        assert (await tasks.get(id).status()).state == "cancelled"
+        assert count_rows(engine) == 0
+
+    run_cluster(scenario, 1, settings=microos.Settings.lan(task={"quota": limits.MIB}))
+
+
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+def test_only_tasks_that_may_be_in_the_table_depend_on_it(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        tasks = cluster[0].tasks
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+        await tasks.enqueue(ship, 0, id="direct")
+        with engine.connect() as connection:
+            outbox.enqueue(connection, ship, 0, id="relayed")
+            connection.commit()
+            await cluster.sleep(3)
+            outbox.enqueue(connection, ship, 0, id="rolled back")
+            with pytest.raises(RejectedError, match="there is no task"):
+                await tasks.get("rolled back", ship).result()
+            connection.rollback()
+        assert not await tasks.get("rolled back", ship).cancel()
+
+        with engine.begin() as connection:
+            outbox.enqueue(connection, ship, 0, id="waiting")
+        monkeypatch.setattr(SQLConnections, "connect", Mock(side_effect=OSError("it is down")))
+
+        for id in ("direct", "relayed"):
+            assert not await tasks.get(id, ship).retry()
+            assert await tasks.get(id, ship).cancel()
+            assert (await tasks.get(id).status()).state == "cancelled"
+            await tasks.enqueue(ship, 0, id=id)
+        for operation in (tasks.get("waiting").status, tasks.get("waiting", ship).cancel):
+            with pytest.raises(UnavailableError, match="it is down"):
+                await operation()
+
+    run_cluster(scenario, 1)
+
+
+@everywhere
+def test_a_lookup_uses_the_index_of_ids_and_works_without_it(engine: sa.Engine) -> None:
+    statements: list[str] = []
+
+    def record(connection: object, cursor: object, statement: str, *_: object) -> None:
+        if "substr" in statement:
+            statements.append(statement)
+
+    async def main() -> None:
+        async with open_node() as node:
+            outbox = await node.db.outbox(engine, OUTBOX)
+            topic = _outbox_tasks.band_of("depot.pack") + _outbox_tasks.BAND_WIDTH - 1
+            rows = [{"id": uuid4().hex, "topic": topic, "record": b""} for _ in range(20_000)]
+            with engine.begin() as connection:
+                connection.execute(OUTBOX.insert(), rows)
+            with pytest.raises(RejectedError):
+                await node.tasks.enqueue(ship, 0, after=[f"r-{number}" for number in range(50)])
+            with pytest.raises(RejectedError):
+                await node.tasks.get("unknown").status()
+
+            explain = "EXPLAIN QUERY PLAN" if engine.name == "sqlite" else "EXPLAIN"
+            (index,) = [each for each in OUTBOX.indexes if str(each.name).endswith("_ids")]
+            with engine.begin() as connection:
+                assert len(statements) == 2
+                for statement in statements:
+                    plan = str(connection.exec_driver_sql(f"{explain} {statement}").all())
+                    assert str(index.name) in plan, plan
+                    assert "SCAN" not in plan
+                    assert "'ALL'" not in plan
+                index.drop(connection)
+                outbox.enqueue(connection, ship, 0, id="reminder", delay=3600)
+            assert await node.tasks.get("reminder").cancel()
+
+    sa.event.listen(sa.Engine, "before_cursor_execute", record)
+    try:
+        asyncio.run(main())
+    finally:
+        sa.event.remove(sa.Engine, "before_cursor_execute", record)
