@@ -117,6 +117,8 @@ class TaskHandle(Handle, Generic[R]):
         self._reference = TaskReference(id, None if contract is None else contract.name)
         self._is_known = False
         """Whether the task has been seen to exist, so that it may have run even if it is gone."""
+        self._has_been_queued = False
+        """Whether it has been seen in the queue, so that it can't be waiting in an outbox."""
         self._is_original = False
         """Whether this handle's `enqueue` generated the ID, and the handle hasn't freed it."""
 
@@ -288,7 +290,7 @@ class TaskHandle(Handle, Generic[R]):
 
     @property
     def _may_be_in_outbox(self) -> bool:
-        return bool(self._store.outboxes) and not self._is_known
+        return bool(self._store.outboxes) and not self._has_been_queued
 
     async def _is_expected(self, deadline: float) -> bool:
         """Return whether a row from this node may supersede the task that the queue knows."""
@@ -422,7 +424,7 @@ class TaskHandle(Handle, Generic[R]):
         if not await self._is_expected(deadline):
             found = await self._store.find(lookup, deadline)
             if found is not None or not self._may_be_in_outbox:
-                self._is_known |= found is not None
+                self._has_been_queued |= found is not None
                 return found, False
 
         while True:
@@ -430,7 +432,7 @@ class TaskHandle(Handle, Generic[R]):
             found = await self._store.find(lookup, deadline)
             row = superseding(rows, None if found is None else found.status.state)
             if row is None:
-                self._is_known |= found is not None
+                self._has_been_queued |= found is not None
                 return found, False
             retry_at = self._clock.now() + OUTBOX_BACKOFF.delay(1)
             if row.is_parked or retry_at >= wait_until:
@@ -450,6 +452,7 @@ class TaskHandle(Handle, Generic[R]):
                 "finished more than `task.result_ttl` ago",
                 reason="unknown_task",
             )
+        self._is_known = True
         return found
 
 

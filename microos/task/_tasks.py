@@ -409,6 +409,7 @@ class Tasks(Handle):
         handle.created = verdict == "done"
         # If the task's record is gone by the time of `result`, that must not claim it never ran.
         handle._is_known = True
+        handle._has_been_queued = True
         # With a generated ID, the handle means this very task, not a later one that reuses the ID.
         handle._is_original = not request.has_own_id
         return handle

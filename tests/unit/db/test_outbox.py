@@ -1173,7 +1173,7 @@ def test_a_lookup_uses_the_index_of_ids_and_works_without_it(engine: sa.Engine) 
     statements: list[str] = []
 
     def record(connection: object, cursor: object, statement: str, *_: object) -> None:
-        if "substr" in statement:
+        if "substr" in statement and "EXPLAIN" not in statement:
             statements.append(statement)
 
     async def main() -> None:
