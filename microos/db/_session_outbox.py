@@ -126,16 +126,10 @@ class Outbox:
             ValueError: If the topic is invalid, the connection is in autocommit mode, or its
                 `schema_translate_map` applies to the outbox table.
         """
-        # `topic` is either a handle, possibly behind a proxy for another front end, or a name.
-        unwrapped = handle_of(topic)
-        handle = unwrapped if isinstance(unwrapped, Topic) else self._events.topic(topic)
-        id = self._entropy(16).hex()
+        handle = topic_handle(self._events, topic)
 
         def insert(connection: Any) -> str:
-            record = outbox_record(handle, value, key, id, metadata or {}, content_type)
-            row = {"id": id, "topic": topic_hash(record.topic), "record": encode(record)}
-            connection.execute(self._statement, row)
-            return id
+            return self._insert_event(connection, handle, value, key, metadata or {}, content_type)
 
         return self._in_transaction(session, insert)
 
@@ -264,6 +258,23 @@ class Outbox:
 
         return self._in_transaction(session, insert)
 
+    # These two only call the connection's `execute`, so Django can pass a stand-in for its own.
+
+    def _insert_event(
+        self,
+        connection: Any,
+        topic: Topic[Any],
+        value: Any,
+        key: str,
+        metadata: Mapping[str, str],
+        content_type: str,
+    ) -> str:
+        id = self._entropy(16).hex()
+        record = outbox_record(topic, value, key, id, metadata, content_type)
+        row = {"id": id, "topic": topic_hash(record.topic), "record": encode(record)}
+        connection.execute(self._statement, [row])
+        return id
+
     def _insert_tasks(self, connection: Any, requests: Iterable[EnqueueTask]) -> list[str]:
         now = self._tasks.kernel.runtime.clock.wall()
         ids = []
@@ -321,6 +332,12 @@ class Outbox:
                 "where the relay wouldn't find the event or task; define the table in a MetaData "
                 "whose schema isn't translated"
             )
+
+
+def topic_handle(events: Events, topic: Any) -> Topic[Any]:
+    """Return the handle for a topic's name, or the one behind any front end's proxy."""
+    unwrapped = handle_of(topic)
+    return unwrapped if isinstance(unwrapped, Topic) else events.topic(topic)
 
 
 def topic_hash(topic: str) -> int:
