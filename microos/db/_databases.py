@@ -41,7 +41,7 @@ from microos.event._events import Events
 from microos.event._writer import EventWriter
 from microos.router._routing import Routing
 from microos.service._service import Service
-from microos.sync._leader_task import LeaderTasks
+from microos.sync._leader_task import LeaderTask, LeaderTasks
 from microos.task._store import TaskStore
 
 if TYPE_CHECKING:
@@ -353,7 +353,16 @@ class Databases(Handle):
             # Close in the background, because a cancelled caller can't wait for a running query.
             kernel.tasks.spawn(store.close)
             raise
+        return self._add_outbox(store, table, relay)
 
+    async def _unverified_outbox(self, url: Any, table: Any, *, relays: bool) -> Outbox:
+        """Like `outbox`, but without a query, which might wait for the caller's own transaction."""
+        store = await self._create_outbox_store(url, table)
+        relay = store.leader_task(self._event_writer, self._tasks, self._application)
+        return self._add_outbox(store, table, relay if relays else None)
+
+    def _add_outbox(self, store: Any, table: Any, relay: LeaderTask | None) -> Outbox:
+        kernel = self._kernel
         if store.name in self._outboxes:
             # An earlier call has started this table's relay, with connections of its own.
             kernel.tasks.spawn(store.close)
@@ -363,6 +372,9 @@ class Databases(Handle):
         self._outboxes[store.name] = outbox
         self._tasks.outboxes.append(store.holds_any)
         self._close_with_node(store)
+        if relay is None:
+            return outbox
+
         # Monitor the database server like any other external engine.
         kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)
         # The relay runs once this node is elected. A service's leader task would be paired with a

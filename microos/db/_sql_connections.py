@@ -391,7 +391,7 @@ def _parse_url(original: str | sa.URL) -> sa.URL:
         raise _invalid_url(kind, "bad format") from None
     if kind == "sqlite":
         return _check_sqlite_url(url)
-    if not url.database:
+    if not (url.database or "service" in url.query):  # libpq's service file may name it.
         raise _invalid_url(kind, "missing database name")
     if "@" in f"{url.host}{url.database}":  # The rest of a password that wasn't escaped.
         raise _invalid_url(kind, "bad format")

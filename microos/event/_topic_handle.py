@@ -276,14 +276,21 @@ class Topic(Handle, Generic[T]):
         return EventReader(self._reads, event_filter, self._codec, after=start)
 
 
+def checked_record(
+    topic: Topic[T], value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
+) -> EventRecord:
+    """Validate and authorize an event without publishing it."""
+    writer = topic._writer
+    writer.check_publishable(topic.name)
+    writer.require_write(topic.name)
+    return writer.record(topic.name, value, key, id, metadata, content_type, codec=topic._codec)
+
+
 def outbox_record(
     topic: Topic[T], value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
 ) -> EventRecord:
     """Validate, authorize and trace an event that an outbox will publish later."""
-    writer = topic._writer
-    writer.check_publishable(topic.name)
-    writer.require_write(topic.name)
-    record = writer.record(topic.name, value, key, id, metadata, content_type, codec=topic._codec)
+    record = checked_record(topic, value, key, id, metadata, content_type)
     fields = {EVENT_ID: id} if id else {}
-    with writer._kernel.telemetry.recorder.span("publish", topic.name, fields) as span:
+    with topic._writer._kernel.telemetry.recorder.span("publish", topic.name, fields) as span:
         return msgspec.structs.replace(record, span=span.encode_event_context())

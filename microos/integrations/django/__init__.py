@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from microos.integrations.django._cache import MicroosCache
     from microos.integrations.django._cache_lock import CacheLock
     from microos.integrations.django._node import node
-    from microos.integrations.django._on_commit import enqueue_on_commit
+    from microos.integrations.django._on_commit import enqueue_on_commit, publish_on_commit
     from microos.integrations.django._sessions import SessionStore
     from microos.integrations.django._task_backend import MicroosTaskBackend
 
@@ -34,6 +34,7 @@ __all__ = [
     "SessionStore",
     "enqueue_on_commit",
     "node",
+    "publish_on_commit",
 ]
 
 export_lazily(globals())

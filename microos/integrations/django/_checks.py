@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib import import_module
 from typing import Any
 
 from django.conf import settings as django_settings
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from microos._kernel.execution.current_node import lazy_nodes
@@ -14,6 +16,7 @@ from microos.errors import SettingsError
 from microos.integrations.django import _project
 from microos.integrations.django._cache import check_caches
 from microos.integrations.django._node import all_services, project_node
+from microos.integrations.django._relay import url_and_table
 from microos.integrations.django._sessions import check_sessions
 from microos.trace._instrumentation import check_instrumentation
 
@@ -23,6 +26,7 @@ TAG = "microos"
 def register_checks() -> None:
     for check in (check_settings, check_services, check_backends, check_caches, check_sessions):
         checks.register(check, TAG)
+    checks.register(check_outbox, TAG)
     checks.register(check_storage, TAG, deploy=True)
 
 
@@ -69,6 +73,21 @@ def _configured_backends() -> Iterator[tuple[str, str, dict[str, Any]]]:
         for alias, entry in getattr(django_settings, setting, {}).items():
             if str(entry.get("BACKEND")).startswith("microos."):
                 yield setting, alias, entry
+
+
+def check_outbox(**options: Any) -> list[checks.CheckMessage]:
+    """Check that the relay could connect. `migrate` runs this too, so it can't ask for the table."""
+    try:
+        alias = _project.outbox_alias()
+        if alias is None or project_node._is_test():
+            return []
+        url, _ = url_and_table(alias)
+        import_module("microos.db._sql_connections").SQLConnections(url, size=1).close()
+    except SettingsError:
+        return []  # `check_settings` reports it.
+    except (ImportError, ImproperlyConfigured, ValueError) as error:
+        return [checks.Error(str(error), obj='MICROOS["OUTBOX"]', id="microos.E006")]
+    return []
 
 
 def check_storage(**options: Any) -> list[checks.CheckMessage]:

@@ -40,7 +40,7 @@ from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos._node.startup.open import opener
 from microos.integrations._frameworks import default_nodes, logger
-from microos.integrations.django import _project, _runserver, _testing
+from microos.integrations.django import _project, _relay, _runserver, _testing
 from microos.service._service import Service
 from microos.settings import Settings
 
@@ -147,7 +147,9 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         # `LazyNode` recognizes our lifespan hooks by their services. They would otherwise wait for
         # the node to open, while the node waits for them.
         self._services = services
-        return _block(settings, services, is_test=self._opened_for_test)
+        relays = self._is_serving and not self._opened_for_test
+        outbox = _project.outbox_alias() if relays else None
+        return _block(settings, services, is_test=self._opened_for_test, outbox=outbox)
 
     def _services_to_serve(self) -> list[Service]:
         """Return the services of a web server or a worker."""
@@ -183,11 +185,19 @@ def all_services() -> list[Service]:
     return [project_service, *_project.declared_services()]
 
 
-def _block(settings: Settings, services: list[Service], *, is_test: bool = False) -> ThreadBlock:
-    """Like `blocking.open`, but with an event loop for the `async def` functions."""
+def _block(
+    settings: Settings, services: list[Service], *, is_test: bool, outbox: str | None
+) -> ThreadBlock:
+    """Like `blocking.open`, but with an event loop for the `async def` functions.
+
+    Args:
+        outbox: The alias of the database whose outbox the node should relay, if any.
+    """
     open_node = opener(
         services, seeds=(), settings=settings, middleware=(), observe=None, client=False
     )
+    if outbox is not None:
+        open_node = _relay.with_relay(open_node, outbox)
 
     def for_threads(opened: Node) -> Any:
         project_node._leases = features_of(opened).kernel.shutdown.leases

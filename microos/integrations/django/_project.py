@@ -11,6 +11,7 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings as django_settings
+from django.db import DEFAULT_DB_ALIAS
 from django.utils.module_loading import import_string, module_has_submodule
 
 from microos._base.fields import TABLES
@@ -46,6 +47,8 @@ def project_options() -> ProjectOptions:
     given = _given_options()
     serve = given.pop("serve", True)
     given.pop("service", None)
+    given.pop("outbox", None)
+    outbox_alias()  # This validates it.
     if not isinstance(serve, bool):
         raise SettingsError([f"serve: expected True or False, got {serve!r}"])
     return ProjectOptions(Settings.load(defaults=given), service_name(), serve)
@@ -58,6 +61,17 @@ def service_name() -> str:
         return Service(name).name
     except (TypeError, ValueError) as error:
         raise SettingsError([f"service: {error}"]) from None
+
+
+def outbox_alias() -> str | None:
+    """Return the entry of `DATABASES` that holds the outbox, or None if the project has none."""
+    given = _given_options().get("outbox")
+    if given is None or given is False:
+        return None
+    alias = DEFAULT_DB_ALIAS if given is True else given
+    if not (isinstance(alias, str) and alias in django_settings.DATABASES):
+        raise SettingsError([f"outbox: expected True or a key of DATABASES, got {given!r}"])
+    return alias
 
 
 def _project_package() -> str:

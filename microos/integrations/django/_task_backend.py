@@ -20,6 +20,7 @@ from importlib import import_module
 from inspect import getattr_static, iscoroutinefunction, signature
 from traceback import format_exception
 from typing import Any, Self
+from uuid import uuid4
 
 import django
 import msgspec
@@ -37,7 +38,9 @@ from microos._kernel.execution.current_node import deferred_node
 from microos._node.node import current_node
 from microos.errors import ConflictError, RejectedError, SettingsError
 from microos.integrations._frameworks import logger, process_node
-from microos.integrations.django import _project
+from microos.integrations.django import _project, _testing
+from microos.integrations.django._outbox import project_outbox
+from microos.integrations.django._transactions import on_commit_of_all, open_transactions
 from microos.service._service import Service
 from microos.task._current import current_task
 from microos.task._function import (
@@ -162,11 +165,23 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         add_task_module(task.func.__module__)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Store a task, and return its `TaskResult`."""
+        """Store a task, and return its `TaskResult`.
+
+        With `MICROOS["OUTBOX"]`, the task is part of the current transaction, if there is one.
+        """
         function, call = self._as_microos_call(task, args, kwargs)
         due = None if call.run_after is None else call.run_after.timestamp()
-        tasks = process_node().tasks.with_options(priority=call.priority, at=due)
-        result = call.result(task, tasks.enqueue(function, call).id)
+        options: dict[str, Any] = {"priority": call.priority, "at": due}
+        if outbox := project_outbox():
+            id = outbox.enqueue(function, (call,), options)
+        elif _project.outbox_alias() and open_transactions() and not _testing.has_transaction():
+            # A `TransactionTestCase` has no outbox, but should see what a rollback does to a task.
+            id = uuid4().hex
+            tasks = process_node().tasks.with_options(id=id, **options)
+            on_commit_of_all(partial(tasks.enqueue, function, call))
+        else:
+            id = process_node().tasks.with_options(**options).enqueue(function, call).id
+        result = call.result(task, id)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -197,6 +212,7 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def get_result(self, result_id: str) -> Any:
         """Return a task's current `TaskResult`, or raise `TaskResultDoesNotExist`."""
+        project_outbox()  # The task may still be there, and a node only looks in an open one.
         tasks = process_node().tasks
         try:
             handle = tasks.get(str(result_id))
@@ -227,9 +243,13 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         return []
 
 
-def bind_call(task: Any, args: Any, kwargs: Any) -> Callable[[], object]:
-    """Return a function that enqueues a task later, with a checked copy of its arguments."""
-    return partial(task.enqueue, *as_json(args), **as_json(kwargs))
+def enqueue_on_commit(task: Any, args: Any, kwargs: Any) -> None:
+    """Enqueue a task of any backend on commit, with a checked copy of its arguments."""
+    enqueue = partial(task.enqueue, *as_json(args), **as_json(kwargs))
+    if isinstance(task.get_backend(), MicroosTaskBackend) and project_outbox():
+        enqueue()
+    else:
+        on_commit_of_all(enqueue)
 
 
 @cache  # Once is enough.

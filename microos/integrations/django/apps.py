@@ -6,16 +6,19 @@
 | `_node.py` | Whether this process serves, is a client or is a test, and when its node opens |
 | `_middleware.py` | That this process is a server; it traces requests and reports health too |
 | `_connections.py` | When a handler's database connections are closed |
+| `_outbox.py` | How tasks and events join a transaction, and `_relay.py` how they leave the table |
 | `_testing.py` | How tasks run inside a `TestCase` |
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from importlib import import_module
 from types import ModuleType
 
 from django.apps import AppConfig
 from django.conf import settings
+from django.core.signals import request_started
 
 from microos._base.telemetry import sentry
 from microos._kernel.workers.secret_keys import declare_secret_keys
@@ -23,7 +26,8 @@ from microos.errors import SettingsError
 from microos.integrations.django._checks import register_checks
 from microos.integrations.django._connections import manage_connections
 from microos.integrations.django._node import install_node
-from microos.integrations.django._project import APP, project_options
+from microos.integrations.django._outbox import relay_in_host
+from microos.integrations.django._project import APP, outbox_alias, project_options
 from microos.integrations.django._signing import secret_keys
 from microos.integrations.django._testing import watch_connections
 from microos.task._cron import CronSchedule
@@ -49,6 +53,18 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
         sentry.remember_scope()
         with suppress(SettingsError):  # The system checks report it.
             instrument(project_options().settings.trace)  # They may also connect to a database.
+
+    def import_models(self) -> None:
+        """Load the outbox's model and migration, which other projects shouldn't have to apply."""
+        super().import_models()
+        with suppress(SettingsError):  # The system checks report it.
+            if outbox_alias() is None:
+                return
+            self.models_module = import_module(f"{APP}._outbox_model")
+            if self.label not in settings.MIGRATION_MODULES:
+                ours = {self.label: f"{APP}._outbox_migrations"}
+                settings.MIGRATION_MODULES = {**settings.MIGRATION_MODULES, **ours}
+            request_started.connect(relay_in_host)
 
     def ready(self) -> None:
         watch_connections()

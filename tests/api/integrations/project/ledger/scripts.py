@@ -1,0 +1,108 @@
+"""Run one of these with `python -m ledger.scripts NAME`."""
+
+import os
+import signal
+import sys
+from contextlib import suppress
+
+import django
+
+django.setup()
+
+from django.apps import apps  # noqa: E402
+from django.contrib.auth.models import Group  # noqa: E402
+from django.db import connection, transaction  # noqa: E402
+
+import microos  # noqa: E402
+from ledger import tasks  # noqa: E402
+from microos.integrations.django import enqueue_on_commit, node, publish_on_commit  # noqa: E402
+
+
+def count():
+    return apps.get_model("microos", "OutboxEntry").objects.using(ALIAS).count()
+
+
+ALIAS = os.environ.get("ALIAS", "default")
+
+
+def rows():
+    print(count())
+
+
+def autocommit():
+    tasks.add_all("autocommit")
+
+
+def crash():
+    with transaction.atomic():
+        Group.objects.create(name="first")  # On SQLite, this locks out all other connections.
+        transaction.on_commit(lambda: os.kill(os.getpid(), signal.SIGKILL))
+        tasks.add_all("crash")
+
+
+def two_databases():
+    with transaction.atomic(using="archive"):
+        tasks.add_all("own")
+        assert count() == 4
+    with transaction.atomic():
+        with transaction.atomic(using="archive"):
+            tasks.add_all("both")
+        assert count() == 4
+    with transaction.atomic():
+        with transaction.atomic(using="archive"):
+            tasks.add_all("half")
+        transaction.set_rollback(True)
+    assert count() == 8
+
+
+def backlog():
+    with transaction.atomic():
+        for number in range(300):
+            enqueue_on_commit(tasks.ours, f"{number}:{'x' * 10_000}"[:10_000])
+
+
+def mistakes():
+    with transaction.atomic():
+        with suppress(microos.RejectedError):
+            enqueue_on_commit(tasks.ours, 1)
+            raise AssertionError("the argument has the wrong type")
+        with suppress(TypeError):
+            publish_on_commit(node.events.topic("entry.added", str), 1)
+            raise AssertionError("the value has the wrong type")
+
+
+def compare_tables():
+    """Check that the migration has created what `outbox_table` would."""
+    import sqlalchemy
+
+    from microos.db._sql_connections import SQLConnections
+    from microos.integrations.django._database_url import database_url
+
+    engine = SQLConnections(database_url(connection), 1, enables_wal=False).sqlalchemy_engine
+
+    def describe():
+        inspector = sqlalchemy.inspect(engine)
+        name = "microos_event_outbox"
+        columns = [
+            (each["name"], str(each["type"]).replace("LONG", "MEDIUM"), each["nullable"])
+            for each in inspector.get_columns(name)
+        ]
+        indexes = {
+            each["name"]: (each["column_names"], condition(each.get("dialect_options", {})))
+            for each in inspector.get_indexes(name)
+        }
+        return columns, indexes, inspector.get_pk_constraint(name)["constrained_columns"]
+
+    def condition(options):
+        text = "".join(str(value) for name, value in options.items() if name.endswith("_where"))
+        return text.replace('"', "")
+
+    migrated = describe()
+    table = microos.db.outbox_table(sqlalchemy.MetaData())
+    table.drop(engine)
+    table.create(engine)
+    assert migrated == describe(), (migrated, describe())
+    assert len(migrated[1]) == 2
+
+
+globals()[sys.argv[1]]()
