@@ -16,6 +16,7 @@ import psycopg
 import pymysql
 import pytest
 
+from microos._kernel.workers.siblings import live_processes
 from tests.api.integrations.sites import Site
 from tests.support.environments import environment_with
 from tests.support.processes import TIMEOUT, eventually, free_port
@@ -31,6 +32,19 @@ REQUIREMENTS = (*WITHOUT_SQL, "microos[mysql,postgresql]", "psycopg[binary,pool]
 WORKER = "python -m django microos_worker"
 GUNICORN = "gunicorn mysite.wsgi --workers 2 --preload"
 POSTGRESQL = "django.db.backends.postgresql"
+
+HOST = """
+from django.core.asgi import get_asgi_application
+from fastapi import FastAPI
+from microos.integrations.fastapi import install
+
+site = get_asgi_application()
+from ledger.tasks import ledger
+
+app = FastAPI()
+install(app, ledger)
+app.mount("/site", site)
+"""
 
 
 @pytest.fixture
@@ -212,6 +226,37 @@ def test_the_relay_connects_as_django_does(site: Site, postgresql: str) -> None:
     site.start(WORKER)
 
     expect(site, all_of("autocommit"))
+
+
+def test_adding_rows_needs_no_quorum(site: Site) -> None:
+    site.run("python -m django migrate")
+    site.start(GUNICORN)
+    site.wait_ready()
+    (member,) = [each for each in live_processes(site.path / "data") if each.is_member]
+
+    os.kill(member.pid, signal.SIGSTOP)
+    try:
+        with site.client() as client:
+            assert client.get("/succeed").status_code == 200
+        assert rows(site) == 5
+    finally:
+        os.kill(member.pid, signal.SIGCONT)
+
+    expect(site, all_of("request", "child"))
+
+
+def test_a_site_that_is_mounted_in_another_application_relays_too(site: Site) -> None:
+    site.variables |= environment_with(*REQUIREMENTS, "microos[fastapi]").variables
+    site.write({"host.py": HOST})
+    site.run("python -m django migrate")
+    site.start("uvicorn host:app")
+    site.wait_ready()
+
+    with site.client() as client:
+        assert client.get("/site/succeed").status_code == 200
+
+    expected = {"request:ours", "request:event"}
+    eventually(lambda: expected <= set(effects(site)), "they run", timeout=4 * TIMEOUT)
 
 
 def test_a_server_starts_while_the_database_is_down(site: Site) -> None:

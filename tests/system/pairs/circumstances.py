@@ -71,7 +71,7 @@ DATABASES: dict[str, Callable[[ExitStack, Path], str]] = {
     "sqlite": lambda _, folder: f"sqlite:///{folder}/shop.db",
     "postgresql": lambda stack, _: stack.enter_context(running("postgresql")).url,
 }
-"""Each returns the URL of a database for the orders and both outboxes."""
+"""Each returns the URL of a database for the orders and all outboxes."""
 
 Event = Callable[[Site, Engine], Awaitable[None]]
 

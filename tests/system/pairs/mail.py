@@ -2,9 +2,12 @@
 
     order.shipped ──▶ confirm (a thread) ──▶ SQLAlchemy's outbox ──▶ send (a child process)
 
+Under Django, the mail takes Django's outbox instead, and only its reminder takes SQLAlchemy's.
+
 It keeps the same records as the service that it replaces, so the judge needn't know.
 """
 
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -36,8 +39,17 @@ def database() -> Iterator[tuple[sqlalchemy.Engine, Any]]:
 @mail.on("order.shipped", group="mail", durable=True)
 def confirm(order_id: str) -> None:
     engine, outbox = database.get()
+    is_django = "mysite.settings" in sys.modules
+    if is_django:
+        from django.db.transaction import atomic
+
+        from microos.integrations.django import enqueue_on_commit
+
+        with atomic():
+            enqueue_on_commit(send, order_id, "mails", id=f"mail-{order_id}")
     with engine.begin() as transaction:
-        outbox.enqueue(transaction, send, order_id, "mails", id=f"mail-{order_id}")
+        if not is_django:
+            outbox.enqueue(transaction, send, order_id, "mails", id=f"mail-{order_id}")
         reminder = {"id": f"remind-{order_id}", "delay": REMINDER_DELAY}
         outbox.enqueue(transaction, send, order_id, "reminders", **reminder)
 

@@ -109,6 +109,8 @@ class Site:
         shutil.copytree(Path(__file__).with_name("mysite"), self._code / "mysite")
         (self._code / "gunicorn.conf.py").write_text("import microos.blocking\n")
         self.install(release=1)
+        if "mysite.wsgi" in self._command:
+            await asyncio.to_thread(self._migrate)
         # The nodes of the judge and of the operator run in this process, and their logs count too.
         own_log = logging.FileHandler(self._log)
         own_log.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
@@ -129,6 +131,11 @@ class Site:
             logging.getLogger("microos").removeHandler(own_log)
             own_log.close()
             await self._browser.aclose()
+
+    def _migrate(self) -> None:
+        """Create the table of Django's outbox."""
+        command = [sys.executable, "-m", "django", "migrate", "--settings=mysite.settings", "-v0"]
+        subprocess.run(command, cwd=self._code, env=os.environ | self._variables, check=True)
 
     def _start_server(self) -> None:
         with self._log.open("ab") as log:

@@ -26,11 +26,9 @@ SQLITE = {
     "ENGINE": "django.db.backends.sqlite3",
     "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 60},
 }
+CHOSEN = json.loads(os.environ.get("DATABASE", "null")) or {**SQLITE, "NAME": BASE_DIR / "a?b%20"}
 DATABASES = {
-    "default": {
-        **json.loads(os.environ.get("DATABASE", "null")) or {**SQLITE, "NAME": BASE_DIR / "a?b%20"},
-        "ATOMIC_REQUESTS": True,
-    },
+    "default": {**CHOSEN, "ATOMIC_REQUESTS": True},
     "archive": {**SQLITE, "NAME": BASE_DIR / "archive"},
 }
 DATABASE_ROUTERS = ["ledger.settings.Router"]
