@@ -174,7 +174,7 @@ def test_the_fastapi_guides_test_leaves_the_servers_data_alone(
 
 
 def test_the_django_guide_turns_a_new_project_into_a_cluster(folder: Folder) -> None:
-    folder.install("docs/guides/django.md", "Django's own task API")
+    folder.install("docs/guides/django.md", "The outbox", "Django's own task API")
     del folder.environment["MICROOS_NODE"]
     folder.environment["MICROOS_DATA_DIR"] = "data"
     folder.run("django-admin startproject mysite . && python manage.py startapp orders")
