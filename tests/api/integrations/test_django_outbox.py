@@ -9,6 +9,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -20,7 +21,7 @@ from microos._kernel.workers.siblings import live_processes
 from tests.api.integrations.sites import Site
 from tests.support.environments import environment_with
 from tests.support.processes import TIMEOUT, eventually, free_port
-from tests.support.servers.databases import running_pgbouncer
+from tests.support.servers.databases import running, running_pgbouncer
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -186,7 +187,7 @@ def test_the_outbox_may_be_in_any_database_and_waits_for_the_others(site: Site) 
 
 
 def test_a_backlog_beyond_the_quota_waits_in_the_database(site: Site) -> None:
-    site.variables["OPTIONS"] = '{"SERVE": false, "TASK": {"QUOTA": "2MiB"}}'
+    site.variables["OPTIONS"] = '{"SERVE": false, "TASK": {"QUOTA": 2000000}}'
     site.run("python -m django migrate && python -m ledger.scripts backlog")
 
     site.start("uvicorn mysite.asgi:application")  # It relays, but runs no tasks.
@@ -217,7 +218,6 @@ def test_the_relay_connects_as_django_does(site: Site, postgresql: str) -> None:
         "assume_role": f"{name} owner",
         "isolation_level": 3,
         "server_side_binding": True,
-        "pool": {"min_size": 1},
     }
     entry = {"ENGINE": POSTGRESQL, "USER": name, "PASSWORD": password, "OPTIONS": options}
     site.variables |= {"DATABASE": json.dumps(entry), "PGSERVICEFILE": str(site.path / "services")}
@@ -226,6 +226,31 @@ def test_the_relay_connects_as_django_does(site: Site, postgresql: str) -> None:
     site.start(WORKER)
 
     expect(site, all_of("autocommit"))
+
+
+@pytest.mark.srv
+def test_the_relay_uses_a_unix_socket_and_ignores_the_pool(site: Site) -> None:
+    with TemporaryDirectory(suffix=":region:shop") as sockets:
+        Path(sockets).chmod(0o777)  # The server may run as another user.
+        with running("postgresql", "-k", sockets) as server:
+            options = {"pool": {"min_size": 1}}
+            entry = entry_for(server.url, NAME="postgres", HOST=sockets, OPTIONS=options)
+            site.variables["DATABASE"] = json.dumps(entry)
+            site.run("python -m django migrate && python -m ledger.scripts autocommit")
+
+            site.start(WORKER)
+
+            expect(site, all_of("autocommit"))
+
+
+def test_a_result_is_known_before_any_relay_has_run(site: Site) -> None:
+    site.run("python -m django migrate")
+
+    result_id = site.run("python -m ledger.scripts cancel").strip()
+
+    assert site.run(f"python -m ledger.scripts look_up {result_id}") == "READY\n"
+    site.start(WORKER)
+    expect(site, ["kept"])
 
 
 def test_adding_rows_needs_no_quorum(site: Site) -> None:

@@ -33,6 +33,21 @@ def autocommit():
     tasks.add_all("autocommit")
 
 
+def cancel():
+    """Nothing relays, so all of this happens to a task that is still in the outbox."""
+    with transaction.atomic():
+        result = tasks.theirs.enqueue("cancelled")
+    result.refresh()
+    assert (result.status, result.args) == ("READY", ["cancelled"])
+    assert node.tasks.get(result.id).cancel()
+    assert tasks.theirs.get_result(result.id).status == "FAILED"
+    print(tasks.theirs.enqueue("kept").id)
+
+
+def look_up():
+    print(tasks.theirs.get_result(sys.argv[2]).status)
+
+
 def crash():
     with transaction.atomic():
         Group.objects.create(name="first")  # On SQLite, this locks out all other connections.
@@ -58,7 +73,7 @@ def two_databases():
 def backlog():
     with transaction.atomic():
         for number in range(300):
-            enqueue_on_commit(tasks.ours, f"{number}:{'x' * 10_000}"[:10_000])
+            enqueue_on_commit(tasks.ours, f"{number:10000}")
 
 
 def mistakes():
@@ -102,7 +117,7 @@ def compare_tables():
     table.drop(engine)
     table.create(engine)
     assert migrated == describe(), (migrated, describe())
-    assert len(migrated[1]) == 2
+    assert len(migrated[1]) == 3
 
 
 globals()[sys.argv[1]]()
