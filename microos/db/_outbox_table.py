@@ -274,18 +274,18 @@ class ApplicationOutbox:
         rows: list[OutboxRow] = []
         with self._connections.connect() as connection:
             for start in range(0, len(prefixes), PREFIXES_PER_QUERY):
-                # The ranges let the database use the index of IDs, and the list is much faster if
-                # the table lacks it. Our prefixes are hexadecimal, so they need no escaping.
+                # The ranges let the database use the index of IDs, and SQLite only does so if each
+                # repeats its condition. The list is much faster if the table lacks that index. Our
+                # prefixes are hexadecimal, so they need no escaping.
                 chunk = prefixes[start : start + PREFIXES_PER_QUERY]
-                ranges = " OR ".join(f"(id > '{each}' AND id < '{each}g')" for each in chunk)
+                ranges = [f"({IS_TASK} AND id > '{each}' AND id < '{each}g')" for each in chunk]
                 listed = ", ".join(f"'{each}'" for each in chunk)
-                condition = f"substr(id, 1, {ID_PREFIX_LENGTH}) IN ({listed}) AND ({ranges})"
+                condition = f"substr(id, 1, {ID_PREFIX_LENGTH}) IN ({listed})"
+                condition += f" AND ({' OR '.join(ranges)})"
                 # We sort and filter the few matches here, because the database might otherwise
                 # prefer the index of topics or positions, and read a whole backlog.
                 query = sa.select(columns.id, columns.topic, columns.position)
-                for id, topic, position in connection.execute(
-                    query.where(sa.text(IS_TASK), sa.text(condition))
-                ):
+                for id, topic, position in connection.execute(query.where(sa.text(condition))):
                     if topic in topics:
                         rows.append(OutboxRow(id, str(topic), b"", position))
             rows.sort(key=lambda row: row.position)

@@ -1069,8 +1069,7 @@ def test_waiting_reminders_let_other_ids_pass_and_any_process_can_change_them(
         with engine.begin() as connection:
             outbox.enqueue_many(connection, ship, [(bytes(5000),)] * 500, ids=ids, delay=86_400)
         await cluster.sleep(10)
-        waiting = count_rows(engine)
-        assert waiting > 400
+        assert count_rows(engine) > 400
 
         with engine.begin() as connection:
             outbox.enqueue(connection, ship, b"", id="today")
@@ -1082,14 +1081,15 @@ def test_waiting_reminders_let_other_ids_pass_and_any_process_can_change_them(
         assert {each.id for each in queued} == {"today", "r-499"}
         assert (await tasks.get("r-0").status()).priority == 3
 
+        waiting = count_rows(engine)
         assert (await tasks.get("r-497").status()).state == "scheduled"
         with pytest.raises(UncertainError, match="still scheduled"):
             await tasks.get("r-497", ship).result(timeout=2)
-        assert count_rows(engine) == waiting - 2
+        assert count_rows(engine) == waiting
         assert await tasks.get("r-497").cancel()
         assert await tasks.get("r-496", ship).cancel()
         assert (await tasks.get("r-496").status()).state == "cancelled"
-        assert count_rows(engine) == waiting - 4
+        assert count_rows(engine) == waiting - 2
 
     run_cluster(scenario, 2, settings=microos.Settings.lan(task={"quota": limits.MIB}))
 

@@ -43,6 +43,11 @@ class Migration(migrations.Migration):  # type: ignore[misc]
                         fields=["topic", "position"],
                         condition=models.Q(topic__lt=0),
                     ),
+                    models.Index(
+                        name="ix_microos_event_outbox_ids",
+                        fields=["id"],
+                        condition=models.Q(topic__lt=0),
+                    ),
                 ],
             },
         ),
