@@ -7,7 +7,8 @@
 Each order has a durable key of 200 bytes, and a reminder with an ID that is due in a day. The first
 fifth of the reminders must fill their share of `task.quota`, so give a small run a small quota. The
 benchmark fails unless the member's memory stays level from then on, the keys read back, new tasks
-run promptly, and a reminder that is waiting in the table can be cancelled.
+run promptly, and a reminder that is waiting in the table can be cancelled. PostgreSQL runs without
+fsync, so the rates are optimistic.
 
 This needs Linux, because the peaks come from /proc, and `tests/support/servers/fetch`.
 """

@@ -40,6 +40,9 @@ LOCAL_HOSTS = (None, "localhost", "127.0.0.1", "::1")
 IS_EVENT = "topic >= 0"
 IS_TASK = "topic < 0"
 
+UNCACHED = {"compiled_cache": None}
+"""For large statements that never repeat, hundreds of which SQLAlchemy would otherwise keep."""
+
 PREFIXES_PER_QUERY = 50
 """With many more ranges than this, a database gives up on the index."""
 
@@ -285,7 +288,8 @@ class ApplicationOutbox:
                 # We sort and filter the few matches here, because the database might otherwise
                 # prefer the index of topics or positions, and read a whole backlog.
                 query = sa.select(columns.id, columns.topic, columns.position)
-                for id, topic, position in connection.execute(query.where(sa.text(condition))):
+                query = query.where(sa.text(condition))
+                for id, topic, position in connection.execute(query, execution_options=UNCACHED):
                     if topic in topics:
                         rows.append(OutboxRow(id, str(topic), b"", position))
             rows.sort(key=lambda row: row.position)
@@ -336,7 +340,7 @@ class ApplicationOutbox:
         if self._connections.kind == "mysql":
             statement = statement.with_hint("FORCE INDEX (PRIMARY)")
         with self._connections.transaction() as connection:
-            connection.execute(statement.values(topic=topic))
+            connection.execute(statement.values(topic=topic), execution_options=UNCACHED)
 
     def _delete(self, rows: Sequence[OutboxRow]) -> None:
         # SQLite reuses the positions of deleted rows, so a deposed relay must also match the IDs.
