@@ -31,7 +31,9 @@ class OutboxEntry(models.Model):  # type: ignore[misc]
                 condition=models.Q(topic__lt=0),
             ),
             models.Index(
-                name="ix_microos_event_outbox_ids", fields=["id"], condition=models.Q(topic__lt=0)
+                name="ix_microos_event_outbox_ids",
+                fields=["id"],
+                condition=models.Q(topic__lt=0),
             ),
         )
 
