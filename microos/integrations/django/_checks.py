@@ -76,7 +76,7 @@ def _configured_backends() -> Iterator[tuple[str, str, dict[str, Any]]]:
 
 
 def check_outbox(**options: Any) -> list[checks.CheckMessage]:
-    """Check that the relay could connect. `migrate` runs this too, so it can't ask for the table."""
+    """Check the relay's URL and driver, but not its table, because `migrate` runs this too."""
     try:
         alias = _project.outbox_alias()
         if alias is None or project_node._is_test():

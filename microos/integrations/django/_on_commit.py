@@ -1,4 +1,4 @@
-"""Enqueues a task or publishes an event once the rows that it needs are visible to other connections."""
+"""Enqueues a task or publishes an event once other connections can see the rows that it needs."""
 
 from __future__ import annotations
 

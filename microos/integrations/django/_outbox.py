@@ -18,7 +18,9 @@ from typing import Any
 
 from django.apps import apps
 from django.db import DatabaseError
+from msgspec.structs import replace
 
+from microos._base.values.secrets import add_marker
 from microos._kernel.execution.current_node import lazy_nodes, lazy_substitutes
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of
@@ -43,10 +45,22 @@ class ProjectOutbox:
         self._alias = alias
 
     def enqueue(
-        self, task: Callable[..., Any], arguments: tuple[Any, ...], keywords: dict[str, Any]
+        self,
+        task: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        *,
+        has_no_secrets: bool = False,
     ) -> str:
-        """Like `Outbox.enqueue`."""
+        """Like `Outbox.enqueue`.
+
+        Args:
+            has_no_secrets: Lets `details` show a stub's arguments while the task is in the table,
+                where no worker's declaration can vouch for them.
+        """
         request = build_request(self._outbox._tasks, task, arguments, keywords)
+        if has_no_secrets:
+            request = replace(request, arguments=add_marker(request.arguments, []))
         (id,) = self._outbox._insert_tasks(self, [request])
         return id
 

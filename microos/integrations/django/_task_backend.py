@@ -173,7 +173,7 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         due = None if call.run_after is None else call.run_after.timestamp()
         options: dict[str, Any] = {"priority": call.priority, "at": due}
         if outbox := project_outbox():
-            id = outbox.enqueue(function, (call,), options)
+            id = outbox.enqueue(function, (call,), options, has_no_secrets=True)
         elif _project.outbox_alias() and open_transactions() and not _testing.has_transaction():
             # A `TransactionTestCase` has no outbox, but should see what a rollback does to a task.
             id = uuid4().hex
