@@ -258,7 +258,7 @@ class Outbox:
 
         return self._in_transaction(session, insert)
 
-    # These two only call the connection's `execute`, so Django can pass a stand-in for its own.
+    # These two only call the connection's `execute`, so `OrmOutbox` can stand in for it.
 
     def _insert_event(
         self,

@@ -81,4 +81,5 @@ def test_metrics_that_the_documentation_names_exist() -> None:
     unknown = {re.sub("_(total|bucket|count|sum)$", "", name) for name in named} - listed
 
     # These are pytest fixtures and a Kafka header.
+    unknown -= {"microos_event_outbox"}  # This is a table.
     assert unknown <= {"microos_aio_nodes", "microos_nodes", "microos_processes", "microos_value"}

@@ -25,8 +25,8 @@ from microos._kernel.workers.secret_keys import declare_secret_keys
 from microos.errors import SettingsError
 from microos.integrations.django._checks import register_checks
 from microos.integrations.django._connections import manage_connections
-from microos.integrations.django._node import install_node
-from microos.integrations.django._outbox import relay_in_host
+from microos.integrations.django._node import ProjectNode, install_node, project_node
+from microos.integrations.django._outbox import project_outbox
 from microos.integrations.django._project import APP, outbox_alias, project_options
 from microos.integrations.django._signing import secret_keys
 from microos.integrations.django._testing import watch_connections
@@ -44,6 +44,11 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
     name = APP
     label = "microos"
     verbose_name = "microos"
+
+    @property
+    def node(self) -> ProjectNode:
+        """The project's node, for the modules that `_node.py` itself depends on."""
+        return project_node
 
     def __init__(self, app_name: str, app_module: ModuleType) -> None:
         super().__init__(app_name, app_module)
@@ -64,7 +69,7 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
             if self.label not in settings.MIGRATION_MODULES:
                 ours = {self.label: f"{APP}._outbox_migrations"}
                 settings.MIGRATION_MODULES = {**settings.MIGRATION_MODULES, **ours}
-            request_started.connect(relay_in_host)
+            request_started.connect(_relay_in_host)
 
     def ready(self) -> None:
         watch_connections()
@@ -74,3 +79,9 @@ class MicroosConfig(AppConfig):  # type: ignore[misc]
         for each in (MIDDLEWARE, *SHEDDING_MIDDLEWARE):
             if each not in settings.MIDDLEWARE:
                 settings.MIDDLEWARE = [each, *settings.MIDDLEWARE]
+
+
+def _relay_in_host(**details: object) -> None:
+    """Start relaying on the first request, if Django is mounted in an application with a node."""
+    if project_node._is_replaced():
+        project_outbox()

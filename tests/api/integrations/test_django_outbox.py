@@ -243,8 +243,11 @@ def test_the_relay_uses_a_unix_socket_and_ignores_the_pool(site: Site) -> None:
             expect(site, all_of("autocommit"))
 
 
-def test_a_result_is_known_before_any_relay_has_run(site: Site) -> None:
+def test_a_result_is_known_while_no_relay_runs(site: Site) -> None:
     site.run("python -m django migrate")
+    worker = site.start(WORKER)  # A script only takes rows into a cluster that has served before.
+    eventually(lambda: "is ready" in site.log, "the worker starts", timeout=4 * TIMEOUT)
+    site.stop(worker)
 
     result_id = site.run("python -m ledger.scripts cancel").strip()
 
