@@ -27,6 +27,7 @@ from microos._kernel.kernel import Kernel
 from microos.config._config import Config
 from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, url_text
+from microos.db._outbox_tasks import WaitingTasks
 from microos.db._session_outbox import Outbox
 from microos.db._table import Table
 from microos.discovery._discovery import Discovery
@@ -41,7 +42,7 @@ from microos.event._events import Events
 from microos.event._writer import EventWriter
 from microos.router._routing import Routing
 from microos.service._service import Service
-from microos.sync._leader_task import LeaderTasks
+from microos.sync._leader_task import LeaderTask, LeaderTasks
 from microos.task._store import TaskStore
 
 if TYPE_CHECKING:
@@ -324,7 +325,7 @@ class Databases(Handle):
         A script without services can always add rows, but only relays in an application's cluster.
 
         Args:
-            sqlalchemy_engine: Your `Engine` or `AsyncEngine`, or its URL. The relay opens two
+            sqlalchemy_engine: Your `Engine` or `AsyncEngine`, or its URL. microos opens three
                 connections of its own with the URL, so it doesn't see your `connect_args`.
             table: The result of `outbox_table`. Your migrations must already have created it.
 
@@ -349,7 +350,16 @@ class Databases(Handle):
             # Close in the background, because a cancelled caller can't wait for a running query.
             kernel.tasks.spawn(store.close)
             raise
+        return self._add_outbox(store, table, relay)
 
+    async def _unverified_outbox(self, url: Any, table: Any, *, relays: bool) -> Outbox:
+        """Like `outbox`, but without a query, which might wait for the caller's own transaction."""
+        store = await self._create_outbox_store(url, table)
+        relay = store.leader_task(self._event_writer, self._tasks, self._application)
+        return self._add_outbox(store, table, relay if relays else None)
+
+    def _add_outbox(self, store: Any, table: Any, relay: LeaderTask | None) -> Outbox:
+        kernel = self._kernel
         if store.name in self._outboxes:
             # An earlier call has started this table's relay, with connections of its own.
             kernel.tasks.spawn(store.close)
@@ -357,8 +367,11 @@ class Databases(Handle):
 
         outbox = Outbox(self._events, self._tasks, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
-        self._tasks.outboxes.append(store.holds_any)
+        self._tasks.outboxes.add(WaitingTasks(store, self._tasks, self._application))
         self._close_with_node(store)
+        if relay is None:
+            return outbox
+
         # Monitor the database server like any other external engine.
         kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)
         # The relay runs once this node is elected. A service's leader task would be paired with a
