@@ -206,7 +206,9 @@ class WaitingTasks:
                 continue  # The relay reports it.
             id, name = task.request.id, task.request.name
             if TaskReference(id, name) in wanted or TaskReference(id) in wanted:
-                is_parked = _is_delayed(row) and task.request.has_own_id
+                # A delayed task without an ID starts out among the delayed rows.
+                has_been_seen = task.request.has_own_id or now > task.added + SLOW_POLL_INTERVAL
+                is_parked = _is_delayed(row) and has_been_seen
                 request = _request_of(row, task, now)
                 found.append(WaitingTask(request, task.added, is_parked, self, row))
         return found

@@ -277,18 +277,19 @@ class Outbox:
 
     def _insert_tasks(self, connection: Any, requests: Iterable[EnqueueTask]) -> list[str]:
         now = self._tasks.kernel.runtime.clock.wall()
-        ids = []
+        added = []
         rows = []
         for request in requests:
             # Several rows may have the same task ID. The relay finds them by their common prefix.
             row_id = id_prefix(request.id) + self._entropy(10).hex()
-            self._tasks.outboxes.expect(request, row_id)
             record = encode(OutboxTask(request, now))
             rows.append({"id": row_id, "topic": topic_of(request), "record": record})
-            ids.append(request.id)
+            added.append((request, row_id))
         if rows:
             connection.execute(self._statement, rows)
-        return ids
+        for request, row_id in added:
+            self._tasks.outboxes.expect(request, row_id)
+        return [request.id for request, _ in added]
 
     def _in_transaction(self, session: Any, insert: Callable[[Any], T]) -> T | Awaitable[T]:
         """Call `insert` with the synchronous connection behind any session or connection."""

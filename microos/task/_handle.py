@@ -29,7 +29,7 @@ from microos._base.values.secrets import (
     without_marker,
 )
 from microos._base.values.times import Duration, Instant
-from microos._endpoints.endpoint import Endpoint, TypedContract
+from microos._endpoints.endpoint import TypedContract
 from microos._kernel.execution.handle import Handle, in_caller, in_node
 from microos.errors import (
     ConflictError,
@@ -441,8 +441,7 @@ class TaskHandle(Handle, Generic[R]):
 
         self._store.kernel.access.require("task.read", row.request.name)
         task = row.as_record()
-        # Only the queue knows what the workers declare, so a stub has to assume the worst.
-        takes_secrets = not isinstance(self._contract, Endpoint) or self._contract.takes_secrets
+        takes_secrets = wants_record and await self._store.takes_secrets(task.name, deadline)
         return FoundTask(task.status(self.id), task, takes_secrets), True
 
     def _require(self, found: FoundTask | None) -> FoundTask:

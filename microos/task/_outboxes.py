@@ -121,7 +121,7 @@ class Outboxes:
         self._tables.append(table)
 
     def expect(self, request: EnqueueTask, row_id: str) -> None:
-        """Note that a row is being added. Any thread may call this."""
+        """Note that a row has been added to a transaction. Any thread may call this."""
         if not request.has_own_id:
             return  # No older task can have a generated ID.
         with self._lock:

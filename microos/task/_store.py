@@ -138,6 +138,13 @@ class TaskStore:
             Decoder[QuotaUsage](QuotaUsage),
             self._measure_room,
         )
+        self._secrets = MemberQuery(
+            kernel,
+            "microos.task.takes_secrets",
+            Decoder[str](TaskName),
+            Decoder[bool](bool),
+            self._declares_secrets,
+        )
         self._known_keys = MemberQuery(
             kernel,
             "microos.task.known",
@@ -277,6 +284,10 @@ class TaskStore:
         """Return the bytes of the quota that a function's backlog takes, and those left free."""
         return await self._rooms.query(name, deadline)
 
+    async def takes_secrets(self, name: str, deadline: float) -> bool:
+        """Return `FoundTask.takes_secrets` for a function's task that isn't in the queue."""
+        return await self._secrets.query(name, deadline)
+
     def _hide_if_unreadable(self, compensation: TaskCompensation) -> TaskCompensation:
         is_readable = self.kernel.access.may_see("task.read", compensation.function)
         if is_readable or compensation.state == "not_needed":
@@ -381,6 +392,10 @@ class TaskStore:
         free = quota - tasks.backlog_size
         return QuotaUsage(quota, free, tasks.backlogs[name], tasks.scheduled_backlogs[name])
 
+    async def _declares_secrets(self, name: str) -> bool:
+        declared = self.state_machine.workers.declarations.get(name, {})
+        return any(each.takes_secrets for each in declared.values())
+
     async def _look_up_keys(self, keys: list[str]) -> list[bool]:
         return [self.state_machine.tasks.knows(key) for key in keys]
 
@@ -395,8 +410,7 @@ class TaskStore:
         if task.state == "blocked" and task.compensates is None:
             # The record isn't updated as its dependencies succeed (see `_dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
-        declared = self.state_machine.workers.declarations.get(task.name, {})
-        takes_secrets = any(each.takes_secrets for each in declared.values())
+        takes_secrets = await self._declares_secrets(task.name)
         compensations = tuple(self._describe(each, status) for each in task.compensations)
         return FoundTask(status, task, takes_secrets, compensations)
 

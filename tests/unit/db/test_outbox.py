@@ -1023,7 +1023,7 @@ def test_a_handle_means_the_committed_task_and_not_an_older_one(
                 status = await handle.status(timeout=0.2)  # The relay has no time to move it.
                 report = status.state, status.priority
             elif operation == "details":
-                report = (await tasks.get(id, remind).details()).arguments["version"]
+                report = (await handle.details()).arguments["version"]
             elif operation.startswith("depend"):
                 way = route if "outbox" in operation else "direct"
                 await enqueue(way, f"{id}!", "dependent", after=[handle])
