@@ -297,11 +297,11 @@ class ApplicationOutbox:
                 return rows
 
             oldest = {row.position: row.id for row in rows[:count]}
-            query = sa.select(columns.id, columns.topic, columns.record, columns.position)
-            query = query.where(columns.position.in_(list(oldest))).order_by(columns.position)
+            whole = sa.select(columns.id, columns.topic, columns.record, columns.position)
+            whole = whole.where(columns.position.in_(list(oldest))).order_by(columns.position)
             return [
                 OutboxRow(id, str(topic), record, position)
-                for id, topic, record, position in connection.execute(query)
+                for id, topic, record, position in connection.execute(whole)
                 if id == oldest[position]  # SQLite may have reused the position meanwhile.
             ]
 

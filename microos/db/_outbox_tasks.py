@@ -379,7 +379,7 @@ class TaskRelay:
         places = _by_prefix(await self._outbox.places_of(ids, ALL_TASKS))
         in_batch = {row.id for row in batch}
         now = self._clock.wall()
-        topics = {}
+        topics: dict[OutboxRow, int] = {}
         for row, task in list(batch.items()):
             waiting = [
                 other

@@ -25,7 +25,7 @@ from microos._base.security.access import acting_as
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.task._commands import ACCEPTED, EnqueueTask, TaskOperation, TaskVerdicts
+from microos.task._commands import ACCEPTED, EnqueueTask, TaskOperation, TaskVerdicts, Verdict
 from microos.task._record import WAITING, TaskRecord, TaskReference, receipt_key, task_key
 
 OUTBOX_BACKOFF = Backoff(0.05, 5.0)
@@ -200,7 +200,7 @@ class Outboxes:
             if is_last_page and then is not None:
                 operations.append(then)
 
-            verdicts = []
+            verdicts: list[Verdict] = []
             largest = ""
             for batch in in_batches(operations, lambda operation: (encode(operation),)):
                 result = await self._submit(batch, max(0.0, deadline - self._clock.now()))
