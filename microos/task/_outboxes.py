@@ -12,7 +12,7 @@ hasn't received. The relay doesn't let a reminder wait behind an older task with
 
 from __future__ import annotations
 
-import threading
+import threading  # det: only a lock, since the application adds rows in its own threads
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol

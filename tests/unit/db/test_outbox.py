@@ -1009,13 +1009,13 @@ def test_a_handle_means_the_committed_task_and_not_an_older_one(
         async def play(route: str, older: str, operation: str) -> None:
             id = f"{route} {older} {operation}"
             if older != "none":
-                delay = None if older in ("succeeded", "failed") else 200
+                delay = None if older in ("succeeded", "failed") else 80
                 old = await tasks.enqueue(remind, id, older, id=id, delay=delay)
                 if delay is None:
                     await attempt(old.result)
                 elif older == "cancelled":
                     await old.cancel()
-            await enqueue(route, id, "new", delay=150, priority=7, replace=older == "replaced")
+            await enqueue(route, id, "new", delay=70, priority=7, replace=older == "replaced")
 
             handle = tasks.get(id, remind) if is_typed else tasks.get(id)
             report: Any = None
@@ -1034,7 +1034,7 @@ def test_a_handle_means_the_committed_task_and_not_an_older_one(
                 report = await handle.cancel(), await handle.retry()
             else:
                 report = await attempt(getattr(handle, operation))
-            await cluster.sleep(250)
+            await cluster.sleep(90)
             reports[id] = [report, await attempt(handle.result, timeout=0)]
             reports[id] += [version for each, version in runs if each == id]
 
