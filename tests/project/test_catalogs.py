@@ -82,4 +82,5 @@ def test_metrics_that_the_documentation_names_exist() -> None:
 
     # These are pytest fixtures and a Kafka header.
     unknown -= {"microos_event_outbox"}  # This is a table.
+    unknown.discard("microos_keys")  # A table in PostgreSQL.
     assert unknown <= {"microos_aio_nodes", "microos_nodes", "microos_processes", "microos_value"}
