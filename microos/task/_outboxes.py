@@ -12,7 +12,7 @@ hasn't received. The relay doesn't let a reminder wait behind an older task with
 
 from __future__ import annotations
 
-import threading
+import threading  # det: only a lock, since the application adds rows in its own threads
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
@@ -25,7 +25,7 @@ from microos._base.security.access import acting_as
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.task._commands import ACCEPTED, EnqueueTask, TaskOperation, TaskVerdicts
+from microos.task._commands import ACCEPTED, EnqueueTask, TaskOperation, TaskVerdicts, Verdict
 from microos.task._record import WAITING, TaskRecord, TaskReference, receipt_key, task_key
 
 OUTBOX_BACKOFF = Backoff(0.05, 5.0)
@@ -121,7 +121,7 @@ class Outboxes:
         self._tables.append(table)
 
     def expect(self, request: EnqueueTask, row_id: str) -> None:
-        """Note that a row is being added. Any thread may call this."""
+        """Note that a row has been added to a transaction. Any thread may call this."""
         if not request.has_own_id:
             return  # No older task can have a generated ID.
         with self._lock:
@@ -200,7 +200,7 @@ class Outboxes:
             if is_last_page and then is not None:
                 operations.append(then)
 
-            verdicts = []
+            verdicts: list[Verdict] = []
             largest = ""
             for batch in in_batches(operations, lambda operation: (encode(operation),)):
                 result = await self._submit(batch, max(0.0, deadline - self._clock.now()))
