@@ -22,6 +22,7 @@ from microos.kv._memory.driver import StoreDriver
 
 if TYPE_CHECKING:
     from microos.kv._engines.bucket import BucketEngines
+    from microos.kv._engines.markers import BucketMarkers
 
 T = TypeVar("T")
 
@@ -86,15 +87,16 @@ class Buckets:
         options = BucketOptions(name, type, ttl, "quorum", self.timeout)
         return self._ring_bucket(InternalBucket, options, evict=False)
 
-    def engine_of(self, name: str) -> str:
-        """Return the kind of engine that the settings put a bucket on, for moving its keys."""
+    def markers_of(self, name: str) -> BucketMarkers:
+        """Return the markers of the engine that the settings put a bucket on, for a move."""
         engine_client = None if self._engines is None else self._engines.engine_client_of(name)
         if engine_client is None:
             raise RejectedError(
                 f"node {self._kernel.name!r} has no external engine for bucket {name!r}; run the "
                 "command on a node whose kv.backend or kv.backends setting names one"
             )
-        return engine_client.kind
+        assert self._engines is not None
+        return self._engines.markers[engine_client]
 
     def ends_of_move(
         self, name: str, to_engine: bool, durable: bool

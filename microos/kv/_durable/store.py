@@ -359,13 +359,19 @@ class DurableStore:
             await self.declare(bucket, deadline, location, replaces=previous)
             await self.current_location(bucket, deadline)  # Update our own copy.
 
-    async def require_on_engine(self, bucket: str, engine: str, deadline: float) -> None:
-        """Raise `UnavailableError` unless a bucket's keys, if it has any, are on this engine."""
+    async def require_on_engine(
+        self, bucket: str, engine: str, deadline: float, mark: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Raise `UnavailableError` unless a bucket's keys, if it has any, are on this engine.
+
+        If it has none, this calls `mark`, and then records the engine as its location.
+        """
         location = await self.current_location(bucket, deadline)
         is_empty = location is None or (
             location == CLUSTER and bucket not in (await self.usage(deadline)).buckets
         )
         if is_empty:
+            await mark()
             try:
                 await self.declare(bucket, deadline, engine, replaces=location)
             except UncertainError as error:  # The caller's own operation hasn't begun.

@@ -45,6 +45,7 @@ from microos.kv._engines.client import (
     EngineScan,
     EngineWrite,
 )
+from microos.kv._engines.markers import BucketMarkers
 from microos.kv._memory.driver import StoreDriver, create_large_write_queue
 from microos.ring.entry import (
     NO_VERSION,
@@ -82,6 +83,7 @@ class BucketEngines:
         """Each `fnmatch` pattern and its engine client, with the most specific pattern first."""
         self.large_writes: dict[EngineClient, LargeWriteQueue] = {}
         """Each engine has a queue of its own, so that its outage doesn't hold up the others."""
+        self.markers: dict[EngineClient, BucketMarkers] = {}
 
         settings = kernel.settings.kv
         for assignment in sorted(settings.backends, key=_precedence):
@@ -97,6 +99,7 @@ class BucketEngines:
         if engine_client is not None and engine_client not in self.large_writes:
             queue = create_large_write_queue(self.kernel, f"{setting}.large_writes")
             self.large_writes[engine_client] = queue
+            self.markers[engine_client] = BucketMarkers(engine_client)
 
     def _client_for_url(self, setting: str, url: str) -> EngineClient | None:
         if url == "cluster":
@@ -195,6 +198,7 @@ class EngineBucket(Bucket[T]):
         self._kernel = engines.kernel
         self._driver = engines.driver
         self._engine_client = engine_client
+        self._markers = engines.markers[engine_client]
         self._store = store
         self._is_durable = durable
         self._is_evictable = evict
@@ -221,8 +225,7 @@ class EngineBucket(Bucket[T]):
         with self._span(operation):
             if self._store is not None and self._may_be_elsewhere(self._store.declared):
                 deadline = self._clock.now() + wait
-                engine = self._engine_client.kind
-                await in_node(self._store.require_on_engine(self.name, engine, deadline))
+                await in_node(self._require_keys_here(self._store, deadline))
                 wait = max(0.0, deadline - self._clock.now())
             results = await self._engine_client.run(path, request, wait)
             if operation in ("put_many", "delete_many"):
@@ -230,11 +233,28 @@ class EngineBucket(Bucket[T]):
             return _checked(results)
 
     def _may_be_elsewhere(self, declared: DurableNames) -> bool:
-        """Return whether we have to ask the cluster where the keys are. Thread-safe."""
+        """Return whether we have to find out where the keys are. Thread-safe."""
         location = declared.location_of(self.name)
         if location is None:  # A cache must not depend on the cluster's quorum.
             return self._is_durable and declared.can_record(self.name)
-        return location != self._engine_client.kind
+        if location != self._engine_client.kind:
+            return True
+        return self._is_durable and self.name not in self._markers.found
+
+    async def _require_keys_here(self, store: DurableStore, deadline: float) -> None:
+        markers = self._markers
+
+        def time_left() -> float:
+            return max(0.0, deadline - self._clock.now())
+
+        async def mark() -> None:
+            await markers.add(self.name, time_left(), is_durable=self._is_durable)
+
+        # A recorded location needs no quorum, which the engine's buckets must not depend on.
+        if store.declared.location_of(self.name) != markers.kind:
+            await store.require_on_engine(self.name, markers.kind, deadline, mark)
+        if self._is_durable:
+            await markers.require(self.name, time_left())
 
     def _write_request(
         self,

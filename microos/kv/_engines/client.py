@@ -68,7 +68,12 @@ result of a pass that took over `SLOW_LISTING` seconds is reused for `LISTING_RE
 """
 
 
-class _BucketRequest(msgspec.Struct, frozen=True):
+class _Subject(msgspec.Struct, frozen=True, kw_only=True):
+    subject: str = ""
+    """The bucket that errors name, if the request is only made for its sake."""
+
+
+class _BucketRequest(_Subject, frozen=True):
     """The fields common to all requests."""
 
     bucket: str
@@ -180,11 +185,13 @@ class EngineClient:
             # this bucket, or even which server to use, and it may be back before the next ping.
             clock = kernel.runtime.clock
             deadline = clock.now() + wait
-            await self._submit(path, _Ping(request.bucket, request.is_durable), wait)
+            await self._submit(
+                path, _Ping(request.subject or request.bucket, request.is_durable), wait
+            )
             wait = max(0.0, deadline - clock.now())
 
         if request.is_durable:
-            self._require_persistence(request.bucket)
+            self._require_persistence(request.subject or request.bucket)
         # If the URL accepts eviction, it does so for every bucket. Otherwise the bucket has to.
         needs_evictable_bucket = backend.evicts and not backend.accepts_eviction
         if needs_evictable_bucket and isinstance(request, EngineWrite):
@@ -241,7 +248,7 @@ class EngineClient:
     def _timeout_error(self, request: _BucketRequest, wait: float, is_unsent: bool) -> MicroosError:
         text = f"{self._setting} didn't respond within {wait:.3g} s"
         if request.bucket:
-            text = f"bucket {request.bucket!r}: {text}"
+            text = f"bucket {request.subject or request.bucket!r}: {text}"
         if is_unsent or not isinstance(request, EngineWrite):
             return UnavailableError(f"{text}; check the server, or allow more time")
         return UncertainError(f"{text}; the write may still be applied, so read the key")

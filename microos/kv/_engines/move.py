@@ -37,11 +37,15 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
     store = buckets.durable
     if await store.current_location(name, buckets.driver.deadline_after(wait)) is None:
         raise RejectedError(f"--discard only applies to durable buckets, and {name!r} isn't one")
-    await store.relocate(name, buckets.engine_of(name) if to_engine else CLUSTER, wait)
-    # An engine may be gone, so we leave its keys alone. The cluster's would use up its quota.
-    if to_engine:
-        source, _ = buckets.ends_of_move(name, to_engine, durable=True)
-        await source.delete_many(await source.list_keys(b"", timeout=wait), timeout=wait)
+    if not to_engine:  # The engine may be gone, so we leave its keys alone.
+        await store.relocate(name, CLUSTER, wait)
+        return
+    # The marker comes first, so that nothing is deleted in favor of an engine that is unusable.
+    markers = buckets.markers_of(name)
+    await markers.add(name, wait)
+    await store.relocate(name, markers.kind, wait)
+    source, _ = buckets.ends_of_move(name, to_engine, durable=True)
+    await source.delete_many(await source.list_keys(b"", timeout=wait), timeout=wait)
 
 
 class BucketMove:
@@ -53,7 +57,8 @@ class BucketMove:
         self._buckets = buckets
         self._name = name
         self._to_engine = to_engine
-        self._engine = buckets.engine_of(name)
+        self._markers = buckets.markers_of(name)
+        self._engine = self._markers.kind
         self._both_ends = f"{CLUSTER} and {self._engine}"
         self._was_durable = False
         self.source: Bucket[Any]
@@ -77,8 +82,23 @@ class BucketMove:
                 f"the keys of bucket {self._name!r} are on {location.split()[-1]}, not on "
                 f"{self._engine}; first move them to the cluster, on a node that has that setting"
             )
+        if location == self._engine:
+            await self._markers.require(self._name, self._wait)
+        elif location == CLUSTER and self._to_engine and not self._overwrite:
+            await self._reject_former_home()
         ends = self._buckets.ends_of_move(self._name, self._to_engine, durable)
         self.source, self.destination = ends
+
+    async def _reject_former_home(self) -> None:
+        """After a restore, the cluster has old keys, and moving them would undo later writes."""
+        if await self._markers.exists(self._name, self._wait):
+            move = f"microos kv move {self._name} engine"
+            raise ConflictError(
+                f"bucket {self._name!r} has been on {self._engine} before, so one side is "
+                "outdated, and nothing was moved. If you have restored a backup from before its "
+                f"move, keep the engine's keys with `{move} --discard`. If the cluster's keys are "
+                f"the newer ones, write them over the engine's with `{move} --overwrite`"
+            )
 
     async def move_batch(self) -> bool:
         """Move the next keys, or return False if there are none left."""
@@ -106,8 +126,15 @@ class BucketMove:
                 f"{'engine' if self._to_engine else 'cluster'}, and were not moved; stop all "
                 "writers, and pass --overwrite to replace those values"
             )
-        location = self._engine if self._to_engine else CLUSTER
-        await self._buckets.durable.relocate(self._name, location, self._wait)
+        store = self._buckets.durable
+        if store.declared.location_of(self._name) is None and not self._was_durable:
+            return
+        if self._to_engine:
+            await self._markers.add(self._name, self._wait)
+            await store.relocate(self._name, self._engine, self._wait)
+        else:
+            await store.relocate(self._name, CLUSTER, self._wait)
+            await self._markers.remove(self._name, self._wait)
 
     async def _move_concurrently(self, batch: list[bytes]) -> None:
         keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.

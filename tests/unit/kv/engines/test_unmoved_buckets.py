@@ -6,15 +6,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
 import microos
-from microos.errors import RejectedError, UnavailableError
+from microos.errors import ConflictError, RejectedError, UnavailableError
 from microos.kv._engines.move import BucketMove
 from tests.support.app import PATIENCE
+from tests.support.processes import free_port
 from tests.support.servers.caches import private
 from tests.unit.kv.engines.nodes import admin, opened
+from tests.unit.kv.engines.test_postgresql import sql
 
 pytestmark = pytest.mark.srv
 
@@ -123,3 +126,63 @@ async def test_the_engine_s_keys_can_be_kept_after_restoring_a_backup_from_befor
         await admin(new, "kv.move", bucket="stock", destination="engine", discard=True)
         assert await stock(new).get("book") == 39
         assert (await new.kv.durable_usage()).keys == 0
+
+
+async def test_following_the_advice_after_a_restore_undoes_no_later_write(redis_url: str) -> None:
+    async with before_and_after(redis_url) as (old, new):
+        await stock(old).put_many(STOCK)
+        backup = await old.backup()
+        await admin(new, "kv.move", bucket="stock", destination="engine")
+        await stock(new).delete("lamp")
+
+        await old.restore(backup)
+        await new.wait_ready(PATIENCE)
+        await new.kv.durable_usage(timeout=PATIENCE)
+        with pytest.raises(ConflictError, match=r"has been on redis before.*--discard"):
+            await admin(new, "kv.move", bucket="stock", destination="engine")
+        await admin(new, "kv.move", bucket="stock", destination="engine", discard=True)
+        assert await stock(new).list_keys() == ["book", "pen"]
+
+
+async def test_nothing_is_discarded_in_favor_of_an_engine_that_is_down() -> None:
+    async with before_and_after(f"redis://127.0.0.1:{free_port()}/0") as (old, new):
+        await stock(old).put_many(STOCK)
+        with pytest.raises(UnavailableError, match="refused"):
+            await admin(new, "kv.move", bucket="stock", destination="engine", discard=True)
+        assert await stock(old).get_many(STOCK) == STOCK
+
+
+@pytest.mark.parametrize("engine", ["redis_url", "postgresql"])
+async def test_another_server_of_the_same_kind_is_not_taken_for_the_bucket_s(
+    engine: str, redis_url: str, postgresql: str
+) -> None:
+    url = redis_url if engine == "redis_url" else postgresql
+    async with (
+        opened({"backend": private(url)}) as old,
+        opened({"backend": private(url)}, seeds=[old.address]) as new,
+    ):
+        await stock(old).put_many(STOCK)
+        await assert_refuses(stock(new), "has no trace of it")
+        for destination in ("engine", "cluster"):
+            with pytest.raises(UnavailableError, match="has no trace of it"):
+                await admin(new, "kv.move", bucket="stock", destination=destination)
+        assert await old.kv.buckets() == ["stock"]
+
+        await admin(old, "kv.move", bucket="stock", destination="cluster")
+        await admin(new, "kv.move", bucket="stock", destination="engine")
+        assert await stock(new).get_many(STOCK) == STOCK
+
+
+async def test_a_table_that_a_restart_has_created_anew_is_not_taken_for_an_empty_bucket(
+    postgresql: str, tmp_path: Path
+) -> None:
+    name = f"kv_{uuid4().hex}"
+    sql(postgresql, f"CREATE DATABASE {name}")
+    url = f"{postgresql.rpartition('/')[0]}/{name}"
+    async with opened({"backend": url}, data_dir=tmp_path) as node:
+        await stock(node).put_many(STOCK)
+    sql(url, "DROP TABLE microos_keys")
+    async with opened({"backend": url}, data_dir=tmp_path) as node:
+        await assert_refuses(stock(node), "`microos kv move stock engine --discard`")
+        await admin(node, "kv.move", bucket="stock", destination="engine", discard=True)
+        assert await stock(node).incr("book") == 1
