@@ -48,7 +48,8 @@ class Sentinels:
         login: Mapping[str, str],
     ) -> None:
         self._name = name
-        common = {key: options[key] for key in options if key not in ("db", "username", "password")}
+        only_for_primary = ("db", "username", "password", "client_name")
+        common = {key: options[key] for key in options if key not in only_for_primary}
         common |= {"socket_timeout": TIMEOUT, "socket_connect_timeout": TIMEOUT}
         # Sentinels usually have no password or the primary's, and reject one that they don't need.
         primary_login = {key: options[key] for key in ("username", "password") if key in options}

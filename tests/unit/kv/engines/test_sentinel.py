@@ -183,3 +183,14 @@ async def test_a_wrong_url_fails_at_startup() -> None:
                     pass
             assert problem in str(raised.value)
             assert "hunter2" not in str(raised.value)
+
+
+async def test_a_sentinel_s_user_needs_only_the_documented_commands() -> None:
+    with running_cache("redis") as primary, running_sentinel(primary, "", None) as sentinel:
+        rules = ("on", ">pw", "+sentinel|master", "+sentinel|get-master-addr-by-name")
+        ask(sentinel, "ACL", "SETUSER", "shop", *rules)
+        url = f"redis://:{PASSWORD}@127.0.0.1:{port_of(sentinel)}?sentinel=main&client_name=shop"
+        async with opened(
+            {"backend": f"{url}&sentinel_username=shop&sentinel_password=pw"}
+        ) as node:
+            assert await node.kv.bucket("hits", int).incr("home") == 1
