@@ -31,7 +31,7 @@ _REJECTED_LOGIN = (
     r"|FATAL: (?:(?!FATAL).){0,300}(does not exist|permi)"  # The lookahead prevents rescanning.
     r"|root certificate file|but SSL was required|SSL is required but"
     r"|no such (database|user)"  # From PgBouncer.
-    r"|invalid \w+ value|bad value for connect_timeout|could not match \d+ port"
+    r"|invalid (\w+ value|port number)|bad value for connect_timeout|could not match \d+ port"
 )
 
 

@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 import microos
 from microos import blocking
-from microos.errors import RejectedError, UnavailableError, UncertainError
+from microos.errors import RejectedError, SettingsError, UnavailableError, UncertainError
 from tests.support.app import PATIENCE, SETTINGS
 from tests.support.processes import eventually, free_port
 from tests.support.servers.caches import running_cache
@@ -86,3 +86,19 @@ def test_the_first_operation_after_an_outage_checks_the_server(
             with pytest.raises(RejectedError, match="evicts"):
                 node.kv.bucket("carts", int).put("ann", 1)
             assert node.kv.bucket("pages", int, evict=True).incr("home") == 1
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://one,two,three/0?sentinel=main",
+        "redis://one/0?sentinel=main&seed=two,three",
+        "redis://cache..internal/0",
+        "redis://127.0.0.1:1/0?sentinel=",
+        "postgresql://shop@127.0.0.1:99999/shop",
+    ],
+)
+def test_a_malformed_url_is_not_taken_for_an_outage(url: str) -> None:
+    settings = SETTINGS.replace(kv={"backend": url})
+    with pytest.raises(SettingsError, match="invalid"), blocking.open(settings=settings):
+        pass

@@ -613,6 +613,10 @@ def _split_url(url: str, default_prefix: str) -> _RedisUrl:
     }
     if sentinel_login and not sentinel:
         raise ValueError
+    # A name that can never resolve, such as a list of hosts, would pass for an outage.
+    for name, _ in [(host, port), *other_seeds]:
+        if b"," in name.encode("idna"):  # A `UnicodeError` is a `ValueError` too.
+            raise ValueError
 
     uses_tls = options.pop("connection_class", None) is redis.SSLConnection
     if uses_tls:
@@ -637,7 +641,8 @@ def _parse_options(url: str) -> dict[str, Any]:
     names = parse_qs(parts.query, keep_blank_values=True)
     has_unknown_option = not all(map(_OPTIONS.fullmatch, names))
     has_invalid_database = not re.fullmatch(r"/?\d*", parts.path)
-    if is_truncated or has_unknown_option or has_invalid_database:
+    lacks_sentinel_name = names.get("sentinel") == [""]  # An unset variable, probably.
+    if is_truncated or has_unknown_option or has_invalid_database or lacks_sentinel_name:
         raise ValueError
     redis_url = re.sub("^valkey", "redis", url)
     options: dict[str, Any] = parse_url(redis_url)  # type: ignore[no-untyped-call]
