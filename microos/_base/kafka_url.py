@@ -67,6 +67,7 @@ def parse_url(url: str) -> KafkaUrl:
     # `sasl.mechanism` and `sasl.mechanisms`, so the user may have set either.
     if "sasl.username" in options and "sasl.mechanisms" not in options:
         options.setdefault("sasl.mechanism", "PLAIN")
+    _reject_token_callbacks(options)
     _check_security(scheme, options)
 
     # Take out the three options that are our own, because librdkafka would reject them.
@@ -127,6 +128,24 @@ def _check_security(scheme: str, options: dict[str, str]) -> None:
                 f"the option {name} has no effect without SASL; put USER:PASSWORD@ before the "
                 "hosts, or set the option security.protocol"
             )
+
+
+def _reject_token_callbacks(options: dict[str, str]) -> None:
+    """Without its callback, a client waits for a token forever, which would look like an outage."""
+    mechanism = options.get("sasl.mechanism", options.get("sasl.mechanisms", "")).upper()
+    gets_own_token = (
+        options.get("sasl.oauthbearer.method", "").lower() == "oidc"
+        or options.get("enable.sasl.oauthbearer.unsecure.jwt", "").lower() == "true"
+    )
+    names_callback = not options.keys().isdisjoint(("oauth_cb", "oauthbearer_token_refresh_cb"))
+    needs_callback = mechanism == "AWS_MSK_IAM" or (
+        mechanism == "OAUTHBEARER" and not gets_own_token
+    )
+    if names_callback or needs_callback:
+        raise ValueError(
+            "token callbacks, such as that for Amazon MSK's IAM, aren't supported; use SCRAM, a "
+            "client certificate, or OAUTHBEARER with sasl.oauthbearer.method=oidc"
+        )
 
 
 def _parse_count(text: str) -> int:

@@ -616,6 +616,15 @@ def test_an_outage_neither_rejects_a_new_topic_nor_lowers_its_replication() -> N
 
 
 @pytest.mark.parametrize(
+    "option", ["sasl.mechanism=OAUTHBEARER", "sasl.mechanisms=AWS_MSK_IAM", "oauth_cb=shop.token"]
+)
+async def test_a_token_callback_is_reported_as_unsupported(option: str) -> None:
+    with pytest.raises(SettingsError, match=r"token callbacks.*aren't supported"):
+        async with opened(f"kafkas://a:1?security.protocol=SASL_SSL&{option}"):
+            pass
+
+
+@pytest.mark.parametrize(
     "rest",
     [
         *("u:hunter2/@x/y", "u:hunter2?@a:1", "a:99999", "a:1,", "a:1?acks=1", "a:1?partitions=0"),
