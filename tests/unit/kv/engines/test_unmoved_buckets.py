@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import psycopg
 import pytest
 
 import microos
@@ -17,7 +18,6 @@ from tests.support.app import PATIENCE
 from tests.support.processes import free_port
 from tests.support.servers.caches import private
 from tests.unit.kv.engines.nodes import admin, opened
-from tests.unit.kv.engines.test_postgresql import sql
 
 pytestmark = pytest.mark.srv
 
@@ -177,11 +177,13 @@ async def test_a_table_that_a_restart_has_created_anew_is_not_taken_for_an_empty
     postgresql: str, tmp_path: Path
 ) -> None:
     name = f"kv_{uuid4().hex}"
-    sql(postgresql, f"CREATE DATABASE {name}")
+    with psycopg.connect(postgresql, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
     url = f"{postgresql.rpartition('/')[0]}/{name}"
     async with opened({"backend": url}, data_dir=tmp_path) as node:
         await stock(node).put_many(STOCK)
-    sql(url, "DROP TABLE microos_keys")
+    with psycopg.connect(url) as connection:
+        connection.execute("DROP TABLE microos_keys")
     async with opened({"backend": url}, data_dir=tmp_path) as node:
         await assert_refuses(stock(node), "`microos kv move stock engine --discard`")
         await admin(node, "kv.move", bucket="stock", destination="engine", discard=True)
