@@ -247,7 +247,7 @@ async def test_durable_writes_wait_for_the_disk_and_need_a_logged_table(
         await node.kv.bucket("pages").put("k", 1)
         await stock.put("k", 1)
         synced = sql(database, "SELECT array_agg(synced ORDER BY name) FROM microos_keys")
-        assert synced == ["off", "on"]
+        assert synced == ["on", "off", "on"]  # The first is the marker of `stock`.
 
         sql(database, "ALTER TABLE microos_keys SET UNLOGGED")
         engine_client_of(node).backend.ping()
