@@ -31,7 +31,8 @@ class BucketMarkers:
 
     async def require(self, bucket: str, wait: float) -> None:
         """Raise `UnavailableError` unless this is the server that has a bucket's keys."""
-        if not await self.exists(bucket, wait):
+        # A server that evicts would drop a marker first, because it is hardly ever read.
+        if not await self.exists(bucket, wait) and not self._engine_client.backend.evicts:
             raise UnavailableError(
                 f"bucket {bucket!r} is durable, and its keys are on {self.kind}, but the server in "
                 "this node's settings has no trace of it; correct the URL's host, database and "
