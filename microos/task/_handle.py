@@ -326,9 +326,10 @@ class TaskHandle(Handle, Generic[R]):
             _, is_in_outbox = await self._look_up(deadline)
             if is_in_outbox:
                 return False  # It hasn't even started.
+        elif needs_outbox and action == "reschedule":
+            await outboxes.relay([task], deadline)
         elif needs_outbox:
-            cancels = action in ("cancel", "delete")
-            result = await outboxes.relay([task], deadline, request, cancels=cancels)
+            result = await outboxes.relay([task], deadline, cancel=request)
         if result is None:
             result = await self._store.submit([request], max(0.0, deadline - self._clock.now()))
 

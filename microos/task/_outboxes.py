@@ -1,8 +1,8 @@
 """Lets handles and `enqueue` see the tasks that are still in one of this node's outboxes.
 
-A read describes such a task from its row. A change first does the relay's work: it submits the row
-to the queue, in the same command as the change itself. The queue accepts each row only once (see
-`TaskRequests.enqueue_once`), so it doesn't matter whether the relay has already read it.
+A read describes such a task from its row. A change first does the relay's work, and submits the row
+to the queue. A cancellation shares that command, so that the task can't start. The queue accepts a
+row only once (`TaskRequests.enqueue_once`), so it doesn't matter whether the relay has read it too.
 
 Most tasks never use an outbox, and mustn't depend on its database. So we only query that in two
 cases: if the queue doesn't know an ID, and if this node has added a row for it which the queue
@@ -168,22 +168,18 @@ class Outboxes:
         return [row for row, key in zip(rows, keys, strict=True) if key not in received]
 
     async def relay(
-        self,
-        tasks: Sequence[TaskReference],
-        deadline: float,
-        then: TaskOperation | None = None,
-        *,
-        cancels: bool = False,
+        self, tasks: Sequence[TaskReference], deadline: float, cancel: TaskOperation | None = None
     ) -> TaskVerdicts:
-        """Move tasks to the queue, and return the verdict of the operation that follows, if any.
+        """Move tasks to the queue, and return the verdict of `cancel`, if there is one.
 
         Args:
-            then: Shares a command with the last rows, so that no worker starts them in between.
-            cancels: Whether that operation cancels the tasks, which therefore need no room.
+            cancel: Cancels or deletes the task, whose rows therefore need no room. It shares a
+                command with the last of them, so that no worker starts the task in between. No
+                other change may do that: if a row were rejected, it would hit an older task.
 
         Raises:
             UnavailableError: If a row is still there at the deadline, or a database is down.
-            UncertainError: If `then` was applied, but the rows couldn't be deleted.
+            UncertainError: If `cancel` was applied, but the rows couldn't be deleted.
         """
         retries = 0
         while True:
@@ -196,9 +192,9 @@ class Outboxes:
                 # forged the row.
                 with acting_as(None):
                     self._kernel.access.require("task.write", row.request.name)
-                operations.append(replace(row.request, is_being_cancelled=cancels))
-            if is_last_page and then is not None:
-                operations.append(then)
+                operations.append(replace(row.request, is_being_cancelled=cancel is not None))
+            if is_last_page and cancel is not None:
+                operations.append(cancel)
 
             verdicts: list[Verdict] = []
             largest = ""
@@ -207,7 +203,7 @@ class Outboxes:
                 verdicts += result.verdicts
                 largest = result.largest or largest
             accepted = [row for row, each in zip(rows, verdicts, strict=False) if each in ACCEPTED]
-            await self._remove(accepted, deadline, is_after_change=then is not None)
+            await self._remove(accepted, deadline, is_after_change=cancel is not None)
             if len(accepted) == len(rows):
                 if is_last_page:
                     return TaskVerdicts(tuple(verdicts[len(rows) :]), largest)

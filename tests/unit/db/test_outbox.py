@@ -1112,6 +1112,26 @@ def test_a_cancelled_row_stays_cancelled_although_the_relay_has_read_it(
 
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
+def test_rescheduling_a_row_that_cannot_move_leaves_the_older_task_alone(engine: sa.Engine) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        tasks = cluster[0].tasks
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+        await tasks.enqueue(ship, "old", id="reminder", delay=3600)
+        with engine.begin() as connection:
+            outbox.enqueue(connection, ship, "new", id="reminder", replace=True, after=["missing"])
+
+        with pytest.raises(UnavailableError):
+            await tasks.get("reminder").reschedule()
+
+        (older,) = await tasks.search(ship)
+        assert older.state == "scheduled"
+
+    run_cluster(scenario, 1)
+
+
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
 def test_only_tasks_that_may_be_in_the_table_depend_on_it(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
