@@ -13,6 +13,10 @@ Tasks share the columns of events, so the indexed `topic` column has to sort the
 a *band* of negative topics, and a task's offset within it encodes its priority or due time
 (`topic_of`). The relay reads a band in *sections*, such as that of the delayed tasks. When the
 quota runs short, the sections whose rows lose the least by waiting stop first (`_sections`).
+
+The relay can set a row aside in two ways, both by changing its topic. It *parks* a row with an ID
+that isn't due and has no room, by moving it among the delayed tasks. It *postpones* a row that
+can't be enqueued yet, for example for lack of a dependency, until a time at which to try again.
 """
 
 from __future__ import annotations
@@ -206,7 +210,8 @@ class WaitingTasks:
                 continue  # The relay reports it.
             id, name = task.request.id, task.request.name
             if TaskReference(id, name) in wanted or TaskReference(id) in wanted:
-                # A delayed task without an ID starts out among the delayed rows.
+                # A row with an ID only gets among the delayed ones if the relay parks it. One
+                # without starts out there, so it may just not have been read yet.
                 has_been_seen = task.request.has_own_id or now > task.added + SLOW_POLL_INTERVAL
                 is_parked = _is_delayed(row) and has_been_seen
                 request = _request_of(row, task, now)

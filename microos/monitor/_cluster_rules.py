@@ -371,7 +371,10 @@ def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 f"the durable buckets use {used / quota:.0%} of their quota of "
                 f"{quota / limits.MIB:.3g} MiB"
             ),
-            advice="delete keys, or raise `kv.durable_quota` on the voters",
+            advice=(
+                "delete keys, raise `kv.durable_quota` on the voters, or move a bucket to "
+                "PostgreSQL"
+            ),
         )
 
 

@@ -118,7 +118,7 @@ class TaskHandle(Handle, Generic[R]):
         self._is_known = False
         """Whether the task has been seen to exist, so that it may have run even if it is gone."""
         self._has_been_queued = False
-        """Whether it has been seen in the queue, so that it can't be waiting in an outbox."""
+        """Whether it has been seen in the queue. Only this node's own rows then concern us."""
         self._is_original = False
         """Whether this handle's `enqueue` generated the ID, and the handle hasn't freed it."""
 
@@ -312,13 +312,15 @@ class TaskHandle(Handle, Generic[R]):
         outboxes = self._store.outboxes
         task = TaskReference(self.id, request.name)
 
+        # The queue goes first, so that its tasks don't depend on the database. But if this node has
+        # added a row, the queue may only have an older task, which the change mustn't hit.
         result = None
         needs_outbox = await self._is_expected(deadline)
         if not needs_outbox:
             result = await self._store.submit([request], timeout)
             if "ignored" in result.verdicts and self._may_be_in_outbox:
                 # Either the task is in the wrong state, or it wasn't in the queue. In that case,
-                # it is still in the outbox, or has arrived just now.
+                # it is still in the outbox, or has arrived just now, so we submit again anyway.
                 key = task_key(request.name, self.id)
                 needs_outbox = not await self._store.known([key], deadline)
                 result = None
@@ -428,6 +430,8 @@ class TaskHandle(Handle, Generic[R]):
                 self._has_been_queued |= found is not None
                 return found, False
 
+        # Read the table before the queue. In the other order, a row that the relay moves in between
+        # would be found in neither.
         while True:
             rows = await self._store.outboxes.not_received(self._reference, deadline)
             found = await self._store.find(lookup, deadline)

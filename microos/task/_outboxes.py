@@ -45,12 +45,14 @@ class WaitingTask(NamedTuple):
     """A committed row of an outbox."""
 
     request: EnqueueTask
-    """It has the row's ID as its receipt."""
+    """Its `receipt` is the row's ID, which the queue remembers once it has accepted the row."""
     added: float
+    """The Unix time at which the application added the row."""
     is_parked: bool
-    """Whether the relay is known to leave it in the table for now."""
+    """Whether the relay is known to leave it in the table for now, as it isn't due."""
     outbox: TaskRows
     row: Any
+    """What `outbox` needs in order to delete the row."""
 
     def as_record(self) -> TaskRecord:
         """Return what the queue would store."""

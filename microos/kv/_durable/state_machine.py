@@ -344,8 +344,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         if growth > 0 and self.size + growth > self.quota:
             raise LimitError(
                 f"durable bucket quota exceeded: {self.size} of {self.quota} bytes are in use and "
-                f"the write requires {growth} more; delete unused keys or increase "
-                "`kv.durable_quota` on the voters",
+                f"the write requires {growth} more; delete unused keys, increase "
+                "`kv.durable_quota` on the voters, or move the bucket to PostgreSQL",
                 reason="quota",
             )
 

@@ -383,7 +383,8 @@ class DurableStore:
         A name keeps a process that forgets `durable=True` from storing keys in memory, so it stays
         reserved until its place is needed. A bucket that is still in use gets its name back with
         its next write. One that has moved to an engine is only empty here, and needs its name in
-        order to be durable again when it moves back. Our settings tell if 0.6 has moved it.
+        order to be durable again when it moves back. Version 0.6 recorded no locations, so we also
+        keep the names that our own settings put on an engine.
         """
         reserved = self.declared.names.difference(self.declared.external)
         unused = reserved.difference((await self.usage(deadline)).buckets)

@@ -353,11 +353,12 @@ class PostgreSQLBackend(OrderedBackend):
         elif has_privileges != b"true":
             raise SettingsError([f"the user may not use the table microos_keys; run: {grant}"])
 
-        self.volatility = ""
         if self._is_declared_durable:
+            self.volatility = ""
             return
-        if persistence == b"u":
-            self.volatility = "a crash empties its table; run `ALTER TABLE microos_keys SET LOGGED`"
+        # Other threads read this at any time, so assign it only once.
+        unlogged = "a crash empties its table; run `ALTER TABLE microos_keys SET LOGGED`"
+        self.volatility = unlogged if persistence == b"u" else ""
         if fsync == b"off" and is_first:  # Test servers run like this, so it isn't an error.
             _logger.warning(
                 "the PostgreSQL server for buckets runs with fsync=off, so a power loss can "
@@ -464,7 +465,8 @@ class _PostgreSQLConnection:
         return time.monotonic() - self._opened_at
 
     def was_closed_by_server(self) -> bool:
-        """An idle connection is then readable. Sending a write on it would leave that uncertain."""
+        """Return whether an idle connection is dead, so that a write on it would be uncertain."""
+        # A server only writes to an idle connection in order to close it.
         return self._is_ready(select.POLLIN, 0.0)
 
     def exchange(self, statements: list[_Statement]) -> list[PGresult]:
@@ -625,6 +627,7 @@ def _encode_counter(bigint: bytes) -> bytes:
 
 def _decode_counter(value: bytes) -> int | None:
     """Return the integer that a value encodes, if it is one that the server may add to."""
+    # Only decode what starts like a MessagePack integer. 0xC0 is nil.
     tag = value[0] if value else 0xC0
     if tag < 0x80 or tag >= 0xE0 or 0xCC <= tag <= 0xD3:
         with suppress(msgspec.DecodeError):
