@@ -94,3 +94,73 @@ def test_a_script_only_relays_in_the_cluster_of_an_application(
 
     with ExitStack() as stack:
         assert [stack.enter_context(each) for each in (first, script)] == rows_left
+
+
+STRAY_SCRIPT = """
+import sqlalchemy, microos.blocking
+
+engine = sqlalchemy.create_engine("sqlite:///app.db")
+table = microos.db.outbox_table(sqlalchemy.MetaData())
+table.create(engine)
+
+with microos.blocking.open() as node:
+    node.wait_ready(60)
+    outbox = node.db.outbox(engine, table)
+    with engine.begin() as connection:
+        id = outbox.enqueue(connection, microos.remote("depot.ship", returns=None))
+    try:
+        node.tasks.get(id).reschedule(delay=60, timeout=60)
+    except microos.UnavailableError as error:
+        print(error)
+with engine.connect() as connection:
+    print("rows:", len(connection.execute(table.select()).all()))
+"""
+
+WORKER = """
+import os, sqlalchemy, microos.blocking
+
+engine = sqlalchemy.create_engine("sqlite:///app.db")
+table = microos.db.outbox_table(sqlalchemy.MetaData())
+depot = microos.Service("depot")
+ship = microos.remote("depot.ship", returns=None)
+
+@depot.task(attempts=1)
+def replace_and_cancel(parent: int) -> list[str | bool]:
+    assert os.getpid() != parent
+    node = microos.blocking.current_node()
+    outbox = node.db.outbox(engine, table)
+    with engine.begin() as connection:
+        # The missing dependency keeps the row in the table.
+        outbox.enqueue(connection, ship, id="o-1", replace=True, after=["missing"])
+    handle = node.tasks.get("o-1")
+    return [handle.status(timeout=60).state, handle.cancel(timeout=60)]
+
+if __name__ == "__main__":
+    table.create(engine)
+    with microos.blocking.open(depot) as node:
+        node.wait_ready(60)
+        node.db.outbox(engine, table)
+        older = node.tasks.enqueue(ship, id="o-1", delay=3600)
+        print(node.tasks.enqueue(replace_and_cancel, os.getpid()).result(timeout=120))
+        print(older.status().state)
+    with engine.connect() as connection:
+        print("rows:", len(connection.execute(table.select()).all()))
+"""
+
+
+def output_of(folder: Path, program: str) -> list[str]:
+    (folder / "main.py").write_text(program)
+    variables = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
+    command = [sys.executable, "main.py"]
+    return subprocess.check_output(command, cwd=folder, env=variables, text=True).splitlines()
+
+
+def test_a_handle_does_not_move_a_task_into_the_private_cluster_of_a_script(tmp_path: Path) -> None:
+    *errors, rows = output_of(tmp_path, STRAY_SCRIPT)
+
+    assert rows == "rows: 1"
+    assert "hasn't joined the application's cluster" in errors[0]
+
+
+def test_a_handle_in_a_child_process_means_the_task_in_the_outbox(tmp_path: Path) -> None:
+    assert output_of(tmp_path, WORKER) == ["['blocked', True]", "cancelled", "rows: 0"]

@@ -583,6 +583,24 @@ def test_a_forged_row_cannot_use_up_an_accounts_share_of_the_quota(engine: sa.En
     run_cluster(scenario, 1, settings=settings, services=lambda _: [Service("billing")])
 
 
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
+def test_a_forged_row_cannot_skip_the_checks_by_claiming_to_be_cancelled(engine: sa.Engine) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+        with engine.begin() as connection:
+            outbox.enqueue(connection, ship, after=["missing"])
+            task = _outbox_tasks._decode(connection.execute(OUTBOX.select()).one().record)
+            forged = replace(task, request=replace(task.request, is_being_cancelled=True))
+            connection.execute(OUTBOX.update().values(record=msgspec.msgpack.encode(forged)))
+        await cluster.sleep(5.0)
+
+        assert await enqueued(cluster[0], ship) == []
+
+    run_cluster(scenario, 1)
+
+
 @pytest.mark.sim
 @pytest.mark.parametrize("is_daemon", [False, True])
 def test_a_served_database_does_not_relay_a_denied_event(
