@@ -1,6 +1,6 @@
 """The lock for the little state that an application's threads share with the node's thread.
 
-It guards routing statistics, latency histograms and the near cache. It is only held for a moment
+It guards routing statistics, histograms, the near cache and the like. It is only held for a moment
 and never across an `await`, so under the GIL a single lock per process costs no concurrency.
 """
 

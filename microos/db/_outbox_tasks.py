@@ -14,8 +14,8 @@ a *band* of negative topics, and a task's offset within it encodes its priority 
 (`topic_of`). The relay reads a band in *sections*, such as that of the delayed tasks. When the
 quota runs short, the sections whose rows lose the least by waiting stop first (`_sections`).
 
-The relay can set a row aside in two ways, both by changing its topic. It *parks* a row with an ID
-that isn't due and has no room, by moving it among the delayed tasks. It *postpones* a row that
+The relay can set a row aside in two ways, both by changing its topic. It parks a row with an ID
+that isn't due and has no room, by moving it among the delayed tasks. It postpones a row that
 can't be enqueued yet, for example for lack of a dependency, until a time at which to try again.
 """
 

@@ -12,13 +12,13 @@ hasn't received. The relay doesn't let a reminder wait behind an older task with
 
 from __future__ import annotations
 
-import threading  # det: only a lock, since the application adds rows in its own threads
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from microos._base import shared_state
 from microos._base.backoff import Backoff
 from microos._base.codec import encode
 from microos._base.security.access import acting_as
@@ -114,7 +114,6 @@ class Outboxes:
         # turns out to have its receipts, or until newer ones push it out.
         self._expected: OrderedDict[str, tuple[str, ...]] = OrderedDict()
         """The keys of the receipts of the rows that this node has added, by task ID."""
-        self._lock = threading.Lock()
 
     def __bool__(self) -> bool:
         return bool(self._tables)
@@ -126,7 +125,7 @@ class Outboxes:
         """Note that a row has been added to a transaction. Any thread may call this."""
         if not request.has_own_id:
             return  # No older task can have a generated ID.
-        with self._lock:
+        with shared_state.lock:
             receipts = (*self._expected.pop(request.id, ()), receipt_key(request.name, row_id))
             self._expected[request.id] = receipts[-RECEIPTS_PER_ID:]
             if len(self._expected) > EXPECTED_IDS_MAX:
@@ -147,7 +146,7 @@ class Outboxes:
             if not received.issuperset(keys):
                 expected.append(task)
                 continue
-            with self._lock:
+            with shared_state.lock:
                 if self._expected.get(task.id) is keys:  # Otherwise, another row has been added.
                     del self._expected[task.id]
         return expected

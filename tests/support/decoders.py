@@ -18,7 +18,8 @@ def decoders() -> list[tuple[Callable[[bytes], Any], Any]]:
     """Return every decoder in the package, along with the type that it decodes."""
     found: list[tuple[Callable[[bytes], Any], Any]] = []
     for info in walk_packages(microos.__path__, "microos."):
-        if not info.name.endswith("__main__"):
+        # Django's models can only be imported in a project, and ours has no decoder.
+        if not info.name.endswith(("__main__", "django._outbox_model")):
             module = import_module(info.name)
             for name, value in vars(module).items():
                 if not type(value).__module__.startswith("django."):  # Its proxies need settings.
