@@ -1,8 +1,8 @@
 """Lets handles and `enqueue` see the tasks that are still in one of this node's outboxes.
 
-A read describes such a task from its row. A change first does the relay's work: it submits the row
-to the queue, in the same command as the change itself. The queue accepts each row only once (see
-`TaskRequests.enqueue_once`), so it doesn't matter whether the relay has already read it.
+A read describes such a task from its row. A change first does the relay's work, and submits the row
+to the queue. A cancellation shares that command, so that the task can't start. The queue accepts a
+row only once (`TaskRequests.enqueue_once`), so it doesn't matter whether the relay has read it too.
 
 Most tasks never use an outbox, and mustn't depend on its database. So we only query that in two
 cases: if the queue doesn't know an ID, and if this node has added a row for it which the queue
@@ -12,13 +12,13 @@ hasn't received. The relay doesn't let a reminder wait behind an older task with
 
 from __future__ import annotations
 
-import threading  # det: only a lock, since the application adds rows in its own threads
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from microos._base import shared_state
 from microos._base.backoff import Backoff
 from microos._base.codec import encode
 from microos._base.security.access import acting_as
@@ -45,12 +45,14 @@ class WaitingTask(NamedTuple):
     """A committed row of an outbox."""
 
     request: EnqueueTask
-    """It has the row's ID as its receipt."""
+    """Its `receipt` is the row's ID, which the queue remembers once it has accepted the row."""
     added: float
+    """The Unix time at which the application added the row."""
     is_parked: bool
-    """Whether the relay is known to leave it in the table for now."""
+    """Whether the relay is known to leave it in the table for now, as it isn't due."""
     outbox: TaskRows
     row: Any
+    """What `outbox` needs in order to delete the row."""
 
     def as_record(self) -> TaskRecord:
         """Return what the queue would store."""
@@ -112,7 +114,6 @@ class Outboxes:
         # turns out to have its receipts, or until newer ones push it out.
         self._expected: OrderedDict[str, tuple[str, ...]] = OrderedDict()
         """The keys of the receipts of the rows that this node has added, by task ID."""
-        self._lock = threading.Lock()
 
     def __bool__(self) -> bool:
         return bool(self._tables)
@@ -124,7 +125,7 @@ class Outboxes:
         """Note that a row has been added to a transaction. Any thread may call this."""
         if not request.has_own_id:
             return  # No older task can have a generated ID.
-        with self._lock:
+        with shared_state.lock:
             receipts = (*self._expected.pop(request.id, ()), receipt_key(request.name, row_id))
             self._expected[request.id] = receipts[-RECEIPTS_PER_ID:]
             if len(self._expected) > EXPECTED_IDS_MAX:
@@ -145,7 +146,7 @@ class Outboxes:
             if not received.issuperset(keys):
                 expected.append(task)
                 continue
-            with self._lock:
+            with shared_state.lock:
                 if self._expected.get(task.id) is keys:  # Otherwise, another row has been added.
                     del self._expected[task.id]
         return expected
@@ -168,22 +169,18 @@ class Outboxes:
         return [row for row, key in zip(rows, keys, strict=True) if key not in received]
 
     async def relay(
-        self,
-        tasks: Sequence[TaskReference],
-        deadline: float,
-        then: TaskOperation | None = None,
-        *,
-        cancels: bool = False,
+        self, tasks: Sequence[TaskReference], deadline: float, cancel: TaskOperation | None = None
     ) -> TaskVerdicts:
-        """Move tasks to the queue, and return the verdict of the operation that follows, if any.
+        """Move tasks to the queue, and return the verdict of `cancel`, if there is one.
 
         Args:
-            then: Shares a command with the last rows, so that no worker starts them in between.
-            cancels: Whether that operation cancels the tasks, which therefore need no room.
+            cancel: Cancels or deletes the task, whose rows therefore need no room. It shares a
+                command with the last of them, so that no worker starts the task in between. No
+                other change may do that: if a row were rejected, it would hit an older task.
 
         Raises:
             UnavailableError: If a row is still there at the deadline, or a database is down.
-            UncertainError: If `then` was applied, but the rows couldn't be deleted.
+            UncertainError: If `cancel` was applied, but the rows couldn't be deleted.
         """
         retries = 0
         while True:
@@ -196,9 +193,9 @@ class Outboxes:
                 # forged the row.
                 with acting_as(None):
                     self._kernel.access.require("task.write", row.request.name)
-                operations.append(replace(row.request, is_being_cancelled=cancels))
-            if is_last_page and then is not None:
-                operations.append(then)
+                operations.append(replace(row.request, is_being_cancelled=cancel is not None))
+            if is_last_page and cancel is not None:
+                operations.append(cancel)
 
             verdicts: list[Verdict] = []
             largest = ""
@@ -207,7 +204,7 @@ class Outboxes:
                 verdicts += result.verdicts
                 largest = result.largest or largest
             accepted = [row for row, each in zip(rows, verdicts, strict=False) if each in ACCEPTED]
-            await self._remove(accepted, deadline, is_after_change=then is not None)
+            await self._remove(accepted, deadline, is_after_change=cancel is not None)
             if len(accepted) == len(rows):
                 if is_last_page:
                     return TaskVerdicts(tuple(verdicts[len(rows) :]), largest)
