@@ -110,6 +110,15 @@ async def test_an_empty_bucket_needs_no_move(redis_url: str) -> None:
         assert await stock(new).incr("book") == 1
 
 
+async def test_an_engine_that_rejects_a_durable_bucket_does_not_become_its_location(
+    memcached_url: str,
+) -> None:
+    async with before_and_after(memcached_url) as (old, new):
+        with pytest.raises(RejectedError, match="Keep the bucket in the cluster"):
+            await stock(new).put("book", 1)
+        assert await stock(old).incr("book") == 1
+
+
 async def test_the_engine_s_keys_can_be_kept_after_restoring_a_backup_from_before_the_move(
     redis_url: str,
 ) -> None:
