@@ -174,18 +174,19 @@ class Outboxes:
         """Move tasks to the queue, and return the verdict of `cancel`, if there is one.
 
         Args:
-            cancel: Cancels or deletes the task, whose rows therefore need no room. It shares a
-                command with the last of them, so that no worker starts the task in between. No
+            cancel: Cancels or deletes the task, whose rows therefore need no room. It ends every
+                command that has any of them, so that no worker starts the task in between. No
                 other change may do that: if a row were rejected, it would hit an older task.
 
         Raises:
             UnavailableError: If a row is still there at the deadline, or a database is down.
             UncertainError: If `cancel` was applied, but the rows couldn't be deleted.
         """
+        ending = [] if cancel is None else [cancel]
+        outcome = TaskVerdicts((), "")
         retries = 0
         while True:
             rows = await self.find(tasks, deadline)
-            is_last_page = len(rows) < ROWS_MAX
             operations: list[TaskOperation] = []
             for row in rows:
                 await row.outbox.require_application()
@@ -194,20 +195,22 @@ class Outboxes:
                 with acting_as(None):
                     self._kernel.access.require("task.write", row.request.name)
                 operations.append(replace(row.request, is_being_cancelled=cancel is not None))
-            if is_last_page and cancel is not None:
-                operations.append(cancel)
 
             verdicts: list[Verdict] = []
-            largest = ""
-            for batch in in_batches(operations, lambda operation: (encode(operation),)):
-                result = await self._submit(batch, max(0.0, deadline - self._clock.now()))
-                verdicts += result.verdicts
-                largest = result.largest or largest
-            accepted = [row for row, each in zip(rows, verdicts, strict=False) if each in ACCEPTED]
+            batches = list(in_batches(operations, lambda each: [*map(encode, [each, *ending])]))
+            if cancel is not None and not batches:
+                batches = [[]]  # The relay has been quicker, so the task is in the queue.
+            for batch in batches:
+                time_left = max(0.0, deadline - self._clock.now())
+                result = await self._submit([*batch, *ending], time_left)
+                verdicts += result.verdicts[: len(batch)]
+                if "done" not in outcome.verdicts:
+                    outcome = TaskVerdicts(result.verdicts[len(batch) :], result.largest)
+            accepted = [row for row, each in zip(rows, verdicts, strict=True) if each in ACCEPTED]
             await self._remove(accepted, deadline, is_after_change=cancel is not None)
             if len(accepted) == len(rows):
-                if is_last_page:
-                    return TaskVerdicts(tuple(verdicts[len(rows) :]), largest)
+                if len(rows) < ROWS_MAX:
+                    return outcome
                 continue
 
             # A row lacks room or a dependency, which may itself be on its way from the outbox.

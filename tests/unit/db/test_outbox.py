@@ -1130,6 +1130,34 @@ def test_a_cancelled_row_stays_cancelled_although_the_relay_has_read_it(
 
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
+@pytest.mark.parametrize("rows", [1, 3])
+def test_a_task_whose_rows_fill_whole_commands_is_cancelled_before_it_starts(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, rows: int
+) -> None:
+    monkeypatch.setattr(_outbox_tasks.TaskRelay, "run", lambda _: trio.sleep_forever())
+    studio = Service("studio")
+    started: list[int] = []
+
+    @studio.task
+    async def resize(photo: bytes) -> None:
+        started.append(len(photo))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+        with engine.begin() as connection:
+            for _ in range(rows):
+                outbox.enqueue(connection, resize, bytes(limits.MIB - 100), id="photo")
+
+        assert await cluster[0].tasks.get("photo", resize).cancel()
+        await cluster.sleep(5)
+        assert (started, count_rows(engine)) == ([], 0)
+
+    run_cluster(scenario, 1, services=lambda _: [studio])
+
+
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
 def test_rescheduling_a_row_that_cannot_move_leaves_the_older_task_alone(engine: sa.Engine) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
