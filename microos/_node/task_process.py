@@ -538,6 +538,9 @@ class _TaskProcess:
             # The parent's response has its current seeds, as ours may all have been replaced.
             kernel.members.update_seeds(self._seeds, [])
         await features.host.serving.wait()
+        outbox = sys.modules.get("microos.integrations.django._outbox")
+        if outbox is not None and self._setup.application.uses_django:
+            await outbox.open_in_child(node)
 
         self._host = AttemptHost.of(features.task_store)
         self._functions = {task.endpoint.name: task for task in features.host.tasks()}

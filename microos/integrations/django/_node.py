@@ -147,9 +147,7 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         # `LazyNode` recognizes our lifespan hooks by their services. They would otherwise wait for
         # the node to open, while the node waits for them.
         self._services = services
-        relays = self._is_serving and not self._opened_for_test
-        outbox = _project.outbox_alias() if relays else None
-        return _block(settings, services, is_test=self._opened_for_test, outbox=outbox)
+        return _block(settings, services, is_test=self._opened_for_test, relays=self._is_serving)
 
     def _services_to_serve(self) -> list[Service]:
         """Return the services of a web server or a worker."""
@@ -186,18 +184,19 @@ def all_services() -> list[Service]:
 
 
 def _block(
-    settings: Settings, services: list[Service], *, is_test: bool, outbox: str | None
+    settings: Settings, services: list[Service], *, is_test: bool, relays: bool
 ) -> ThreadBlock:
     """Like `blocking.open`, but with an event loop for the `async def` functions.
 
     Args:
-        outbox: The alias of the database whose outbox the node should relay, if any.
+        relays: Whether the node should relay the project's outbox, or only look for tasks in it.
     """
     open_node = opener(
         services, seeds=(), settings=settings, middleware=(), observe=None, client=False
     )
-    if outbox is not None:
-        open_node = _relay.with_relay(open_node, outbox)
+    if not is_test and (alias := _project.outbox_alias()):
+        with_outbox = _relay.with_relay if relays else _relay.with_lookups
+        open_node = with_outbox(open_node, alias)
 
     def for_threads(opened: Node) -> Any:
         project_node._leases = features_of(opened).kernel.shutdown.leases

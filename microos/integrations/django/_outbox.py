@@ -3,7 +3,7 @@
     `Outbox` builds the rows ─▶ Django's connection inserts them ─▶ the relay of `db/_outbox.py`
 
 Web servers and workers elect the relay as they start. Commands and the child processes of tasks
-only add rows, because they may exit at any moment, and there may be many of them.
+only add rows and look for them, because they may exit at any moment, and there may be many of them.
 
 A test run has no outbox. `TestCase` never commits, and no second connection can reach an in-memory
 database. Elsewhere, the relay's connections would keep Django from dropping the test database, or
@@ -21,10 +21,11 @@ from django.db import DatabaseError
 from microos._kernel.execution.current_node import lazy_nodes, lazy_substitutes
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of
+from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.db._orm_outbox import OrmOutbox
 from microos.integrations._frameworks import logger, process_node
-from microos.integrations.django._project import outbox_alias
+from microos.integrations.django._project import APP, outbox_alias
 from microos.integrations.django._relay import is_about_missing_table, missing_table, url_and_table
 from microos.integrations.django._transactions import on_commit_of_all, open_transactions
 
@@ -51,6 +52,16 @@ def project_outbox() -> OrmOutbox | None:
         _latest.clear()
         _latest[node] = outbox
     return outbox
+
+
+async def open_in_child(node: Node) -> None:
+    """Let the handles in a task's child process find the tasks that are in the outbox."""
+    alias = outbox_alias() if apps.is_installed(APP) else None
+    if alias is None or apps.get_app_config("microos").node._is_test():
+        return
+    # Importing SQLAlchemy takes a while, so keep it off the event loop.
+    url, table = await features_of(node).kernel.runtime.work(partial(url_and_table, alias))
+    await node.db._unverified_outbox(url, table, relays=False)
 
 
 def opened_node() -> Node:

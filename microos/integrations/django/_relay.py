@@ -47,6 +47,19 @@ def with_relay(open_node: OpenNode, alias: str) -> OpenNode:
     return open_and_relay
 
 
+def with_lookups(open_node: OpenNode, alias: str) -> OpenNode:
+    """Let the handles of a command's node find the tasks in the outbox, without relaying it."""
+    url, table = url_and_table(alias)
+
+    @asynccontextmanager
+    async def open_with_outbox(make_adapter: AdapterFactory) -> AsyncIterator[Node]:
+        async with open_node(make_adapter) as node:
+            await node.db._unverified_outbox(url, table, relays=False)
+            yield node
+
+    return open_with_outbox
+
+
 def is_about_missing_table(error: Exception) -> bool:
     """Return whether a query has failed because the migration hasn't been applied."""
     cause = error.__cause__  # This is the driver's exception, behind Django's as behind ours.

@@ -256,6 +256,15 @@ def test_a_result_is_known_while_no_relay_runs(site: Site) -> None:
     expect(site, ["kept"])
 
 
+def test_scripts_and_tasks_can_cancel_a_reminder_that_waits_in_the_table(site: Site) -> None:
+    site.variables["OPTIONS"] = '{"TASK": {"QUOTA": 2000000}}'
+    site.run("python -m django migrate && python -m ledger.scripts reminders")
+    site.start(WORKER)
+    eventually(lambda: rows(site) < 300, "the queue fills", timeout=4 * TIMEOUT)
+
+    assert site.run("python -m ledger.scripts call_off") == "True True\n"
+
+
 def test_adding_rows_needs_no_quorum(site: Site) -> None:
     site.run("python -m django migrate")
     site.start(GUNICORN)

@@ -76,6 +76,18 @@ def backlog():
             enqueue_on_commit(tasks.ours, f"{number:10000}")
 
 
+def reminders():
+    with transaction.atomic():
+        for number in range(300):
+            enqueue_on_commit(tasks.ours, f"{number:10000}", id=f"r-{number}", delay=86_400)
+
+
+def call_off():
+    """Neither this process nor the task's has added a row."""
+    by_script = node.tasks.get("r-299", tasks.ours).cancel()
+    print(by_script, node.tasks.enqueue(tasks.call_off, "r-298").result())
+
+
 def mistakes():
     with transaction.atomic():
         with suppress(microos.RejectedError):

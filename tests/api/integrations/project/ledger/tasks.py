@@ -4,7 +4,7 @@ from django.conf import settings
 from django.db import transaction
 
 import microos
-from microos.integrations.django import enqueue_on_commit, publish_on_commit
+from microos.integrations.django import enqueue_on_commit, node, publish_on_commit
 
 try:
     from django.tasks import task
@@ -22,6 +22,11 @@ def note(text):
 @ledger.task
 async def ours(name: str) -> None:
     note(f"{name}:ours")
+
+
+@ledger.task
+def call_off(id: str) -> bool:
+    return node.tasks.get(id, ours).cancel()
 
 
 @task
