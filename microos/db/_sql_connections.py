@@ -162,6 +162,7 @@ class SQLConnections:
         else:
             self._write_lock = nullcontext()
 
+        self._local_role = _local_role(self.url)
         driver_url, self._options = _connect_arguments(self.url)
         self.sqlalchemy_engine = self._create_sqlalchemy_engine(driver_url, size)
         self.driver: Any = self.sqlalchemy_engine.dialect.loaded_dbapi
@@ -278,7 +279,7 @@ class SQLConnections:
             connection = pool.connect() if is_raw else self.sqlalchemy_engine.connect()
             with closing(connection):
                 if self.kind == "postgresql" and isinstance(connection, sa.Connection):
-                    connection.exec_driver_sql(POSTGRESQL_BEGIN)
+                    connection.exec_driver_sql(POSTGRESQL_BEGIN + self._local_role)
                 yield connection
         except (sa.exc.DBAPIError, self.driver.Error) as error:
             cause = getattr(error, "orig", None) or error  # The wrapper quotes the parameters.
@@ -301,8 +302,9 @@ class SQLConnections:
             # Statements that are sent together form a transaction. The server can't bind their
             # parameters, so psycopg does.
             with self.driver.ClientCursor(connection.dbapi_connection) as cursor:
-                cursor.execute(f"{POSTGRESQL_STATEMENT_TIMEOUT}; {query}", values)
-                cursor.nextset()
+                cursor.execute(f"{POSTGRESQL_STATEMENT_TIMEOUT}{self._local_role}; {query}", values)
+                while cursor.nextset():
+                    pass
                 return list(cursor.fetchall())
 
     @contextmanager
@@ -417,6 +419,15 @@ def _invalid_url(kind: str, problem: str) -> ValueError:
     )
 
 
+def _local_role(url: sa.URL) -> str:
+    """Return what to append to a transaction's first statement for Django's `assume_role`."""
+    role = url.query.get("assume_role")
+    if not role:
+        return ""
+    escaped = str(role).replace('"', '""').replace("%", "%%")
+    return f'; SET LOCAL ROLE "{escaped}"'
+
+
 def _connect_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
     """Return the URL and the `connect_args` of an `Engine`. The URL's options take precedence."""
     kind = url.get_backend_name()
@@ -443,6 +454,7 @@ def _postgresql_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
         "keepalives_interval": "10",
         **url.query,
     }
+    query.pop("assume_role", None)  # See `_local_role`.
     # The URL may have been written for asyncpg, which has two options that psycopg doesn't know.
     query.pop("prepared_statement_cache_size", None)
     if "ssl" in query:

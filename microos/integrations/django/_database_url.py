@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from os import PathLike
 from typing import Any
 from urllib.parse import parse_qsl
@@ -39,8 +38,7 @@ def _postgresql(connection: Any) -> sa.URL:
     query = _plain_values(connection.get_connection_params())
     query.pop("prepare_threshold", None)  # It is psycopg's, and the others are libpq's.
     if role := connection.settings_dict["OPTIONS"].get("assume_role"):
-        escaped = re.sub(r"[\\ ]", r"\\\g<0>", role)
-        query["options"] = f"{query.get('options', '')} -c role={escaped}".lstrip()
+        query["assume_role"] = role  # PgBouncer would reject it among libpq's `options`.
 
     # A socket's directory stays in the query, and so do hosts that each have their own port.
     has_several_ports = "," in query.get("port", "")

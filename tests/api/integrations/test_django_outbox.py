@@ -229,6 +229,24 @@ def test_the_relay_connects_as_django_does(site: Site, postgresql: str) -> None:
 
 
 @pytest.mark.srv
+def test_the_relay_assumes_the_role_behind_pgbouncer(site: Site, postgresql: str) -> None:
+    name = f"ledger_{os.urandom(4).hex()}"
+    with psycopg.connect(postgresql, autocommit=True) as admin:
+        admin.execute(f"CREATE ROLE {name}")
+        admin.execute(f"CREATE DATABASE {name} OWNER {name}")
+    with running_pgbouncer(postgresql, "pool_mode = session") as pooler:
+        entry = entry_for(pooler.url, NAME=name, OPTIONS={"assume_role": name})
+        site.variables["DATABASE"] = json.dumps(entry)
+        site.run("python -m django migrate && python -m ledger.scripts autocommit")
+
+        site.start(WORKER)
+
+        eventually(lambda: "is ready" in site.log, "the worker starts", timeout=4 * TIMEOUT)
+        assert "engine_unavailable" not in site.log
+        expect(site, all_of("autocommit"))
+
+
+@pytest.mark.srv
 def test_the_relay_uses_a_unix_socket_and_ignores_the_pool(site: Site) -> None:
     with TemporaryDirectory(suffix=":region:shop") as sockets:
         Path(sockets).chmod(0o777)  # The server may run as another user.
