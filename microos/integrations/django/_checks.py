@@ -9,6 +9,7 @@ from typing import Any
 from django.conf import settings as django_settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.utils.module_loading import import_string
 
 from microos._kernel.execution.current_node import lazy_nodes
@@ -87,7 +88,18 @@ def check_outbox(**options: Any) -> list[checks.CheckMessage]:
         return []  # `check_settings` reports it.
     except (ImportError, ImproperlyConfigured, ValueError) as error:
         return [checks.Error(str(error), obj='MICROOS["OUTBOX"]', id="microos.E006")]
-    return []
+    return _check_transaction_mode(alias)
+
+
+def _check_transaction_mode(alias: str) -> list[checks.CheckMessage]:
+    """By default, SQLite fails a transaction that has read and meets another writer."""
+    connection = connections[alias]
+    mode = connection.settings_dict["OPTIONS"].get("transaction_mode") or "DEFERRED"
+    if connection.vendor != "sqlite" or mode.upper() != "DEFERRED":
+        return []
+    problem = 'the relay writes too, so some of your transactions will raise "database is locked"'
+    hint = f'Add "transaction_mode": "IMMEDIATE" to DATABASES[{alias!r}]["OPTIONS"].'
+    return [checks.Warning(problem, hint, 'MICROOS["OUTBOX"]', "microos.W003")]
 
 
 def check_storage(**options: Any) -> list[checks.CheckMessage]:

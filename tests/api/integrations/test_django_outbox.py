@@ -337,3 +337,9 @@ def test_a_test_run_leaves_the_real_outbox_alone(site: Site) -> None:
     assert "Ran 3 tests" in site.run("python -m django test ledger")
 
     assert rows(site) == 4
+
+
+def test_the_system_check_warns_if_the_relay_would_fail_sqlite_transactions(site: Site) -> None:
+    site.variables["DATABASE"] = '{"ENGINE": "django.db.backends.sqlite3", "NAME": "plain"}'
+
+    assert '"transaction_mode": "IMMEDIATE"' in site.run("python -m django check")
