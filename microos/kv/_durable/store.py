@@ -359,13 +359,19 @@ class DurableStore:
             await self.declare(bucket, deadline, location, replaces=previous)
             await self.current_location(bucket, deadline)  # Update our own copy.
 
-    async def require_on_engine(self, bucket: str, engine: str, deadline: float) -> None:
-        """Raise `UnavailableError` unless a bucket's keys, if it has any, are on this engine."""
+    async def require_on_engine(
+        self, bucket: str, engine: str, deadline: float, mark: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Raise `UnavailableError` unless a bucket's keys, if it has any, are on this engine.
+
+        If it has none, this calls `mark`, and then records the engine as its location.
+        """
         location = await self.current_location(bucket, deadline)
         is_empty = location is None or (
             location == CLUSTER and bucket not in (await self.usage(deadline)).buckets
         )
         if is_empty:
+            await mark()
             try:
                 await self.declare(bucket, deadline, engine, replaces=location)
             except UncertainError as error:  # The caller's own operation hasn't begun.
@@ -383,7 +389,8 @@ class DurableStore:
         A name keeps a process that forgets `durable=True` from storing keys in memory, so it stays
         reserved until its place is needed. A bucket that is still in use gets its name back with
         its next write. One that has moved to an engine is only empty here, and needs its name in
-        order to be durable again when it moves back. Our settings tell if 0.6 has moved it.
+        order to be durable again when it moves back. Version 0.6 recorded no locations, so we also
+        keep the names that our own settings put on an engine.
         """
         reserved = self.declared.names.difference(self.declared.external)
         unused = reserved.difference((await self.usage(deadline)).buckets)
