@@ -16,6 +16,11 @@ InsertRows = Callable[[list[dict[str, Any]]], None]
 """Adds rows to the calling thread's transaction. Each maps the table's columns to values."""
 
 
+async def open_for_lookups(databases: Databases, url: Any, table: Any) -> None:
+    """Let a node's handles find the tasks in a table. This makes no query, and starts no relay."""
+    await databases._unverified_outbox(url, table, relays=False)
+
+
 class OrmOutbox:
     """Has an `Outbox` build the rows, and stands in for its SQLAlchemy connection."""
 

@@ -23,7 +23,7 @@ from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.db._orm_outbox import OrmOutbox
+from microos.db._orm_outbox import OrmOutbox, open_for_lookups
 from microos.integrations._frameworks import logger, process_node
 from microos.integrations.django._project import APP, outbox_alias
 from microos.integrations.django._relay import is_about_missing_table, missing_table, url_and_table
@@ -61,7 +61,7 @@ async def open_in_child(node: Node) -> None:
         return
     # Importing SQLAlchemy takes a while, so keep it off the event loop.
     url, table = await features_of(node).kernel.runtime.work(partial(url_and_table, alias))
-    await node.db._unverified_outbox(url, table, relays=False)
+    await open_for_lookups(node.db, url, table)
 
 
 def opened_node() -> Node:

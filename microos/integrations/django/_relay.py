@@ -12,6 +12,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from microos._kernel.execution.portal.front_ends import AdapterFactory
 from microos._node.node import Node
 from microos._node.startup.open import OpenNode
+from microos.db._orm_outbox import open_for_lookups
 from microos.errors import RejectedError
 
 
@@ -54,7 +55,7 @@ def with_lookups(open_node: OpenNode, alias: str) -> OpenNode:
     @asynccontextmanager
     async def open_with_outbox(make_adapter: AdapterFactory) -> AsyncIterator[Node]:
         async with open_node(make_adapter) as node:
-            await node.db._unverified_outbox(url, table, relays=False)
+            await open_for_lookups(node.db, url, table)
             yield node
 
     return open_with_outbox
