@@ -12,6 +12,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from microos._kernel.execution.portal.front_ends import AdapterFactory
 from microos._node.node import Node
 from microos._node.startup.open import OpenNode
+from microos.db._orm_outbox import open_for_lookups
 from microos.errors import RejectedError
 
 
@@ -45,6 +46,19 @@ def with_relay(open_node: OpenNode, alias: str) -> OpenNode:
             yield node
 
     return open_and_relay
+
+
+def with_lookups(open_node: OpenNode, alias: str) -> OpenNode:
+    """Let the handles of a command's node find the tasks in the outbox, without relaying it."""
+    url, table = url_and_table(alias)
+
+    @asynccontextmanager
+    async def open_with_outbox(make_adapter: AdapterFactory) -> AsyncIterator[Node]:
+        async with open_node(make_adapter) as node:
+            await open_for_lookups(node.db, url, table)
+            yield node
+
+    return open_with_outbox
 
 
 def is_about_missing_table(error: Exception) -> bool:

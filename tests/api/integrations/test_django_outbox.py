@@ -229,6 +229,24 @@ def test_the_relay_connects_as_django_does(site: Site, postgresql: str) -> None:
 
 
 @pytest.mark.srv
+def test_the_relay_assumes_the_role_behind_pgbouncer(site: Site, postgresql: str) -> None:
+    name = f"ledger_{os.urandom(4).hex()}"
+    with psycopg.connect(postgresql, autocommit=True) as admin:
+        admin.execute(f"CREATE ROLE {name}")
+        admin.execute(f"CREATE DATABASE {name} OWNER {name}")
+    with running_pgbouncer(postgresql, "pool_mode = session") as pooler:
+        entry = entry_for(pooler.url, NAME=name, OPTIONS={"assume_role": name})
+        site.variables["DATABASE"] = json.dumps(entry)
+        site.run("python -m django migrate && python -m ledger.scripts autocommit")
+
+        site.start(WORKER)
+
+        eventually(lambda: "is ready" in site.log, "the worker starts", timeout=4 * TIMEOUT)
+        assert "engine_unavailable" not in site.log
+        expect(site, all_of("autocommit"))
+
+
+@pytest.mark.srv
 def test_the_relay_uses_a_unix_socket_and_ignores_the_pool(site: Site) -> None:
     with TemporaryDirectory(suffix=":region:shop") as sockets:
         Path(sockets).chmod(0o777)  # The server may run as another user.
@@ -254,6 +272,15 @@ def test_a_result_is_known_while_no_relay_runs(site: Site) -> None:
     assert site.run(f"python -m ledger.scripts look_up {result_id}") == "READY\n"
     site.start(WORKER)
     expect(site, ["kept"])
+
+
+def test_scripts_and_tasks_can_cancel_a_reminder_that_waits_in_the_table(site: Site) -> None:
+    site.variables["OPTIONS"] = '{"TASK": {"QUOTA": 2000000}}'
+    site.run("python -m django migrate && python -m ledger.scripts reminders")
+    site.start(WORKER)
+    eventually(lambda: rows(site) < 300, "the queue fills", timeout=4 * TIMEOUT)
+
+    assert site.run("python -m ledger.scripts call_off") == "True True\n"
 
 
 def test_adding_rows_needs_no_quorum(site: Site) -> None:
@@ -310,3 +337,9 @@ def test_a_test_run_leaves_the_real_outbox_alone(site: Site) -> None:
     assert "Ran 3 tests" in site.run("python -m django test ledger")
 
     assert rows(site) == 4
+
+
+def test_the_system_check_warns_if_the_relay_would_fail_sqlite_transactions(site: Site) -> None:
+    site.variables["DATABASE"] = '{"ENGINE": "django.db.backends.sqlite3", "NAME": "plain"}'
+
+    assert '"transaction_mode": "IMMEDIATE"' in site.run("python -m django check")
