@@ -452,8 +452,9 @@ class TaskHandle(Handle, Generic[R]):
     def _require(self, found: FoundTask | None) -> FoundTask:
         if found is None:
             raise RejectedError(
-                f"there is no task with the ID {self.id!r}; it was never enqueued, was deleted, or "
-                "finished more than `task.result_ttl` ago",
+                f"there is no task with the ID {self.id!r}; it was never enqueued, was deleted, "
+                "finished more than `task.result_ttl` ago, or is waiting in an outbox that this "
+                "process hasn't opened",
                 reason="unknown_task",
             )
         self._is_known = True
