@@ -471,6 +471,8 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         """The reserved names. The set is replaced, never mutated, so reading it is thread-safe."""
         self.external: dict[str, str] = {}
         """The location of each of those buckets whose keys aren't all in the cluster."""
+        self.departures = 0
+        """Increases whenever a bucket may have left an engine. It isn't replicated."""
 
     def location_of(self, bucket: str) -> str | None:
         """Return where a bucket's keys are, or None if its name isn't reserved. Thread-safe."""
@@ -501,6 +503,7 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
                 reason="count",
             )
         if self.location_of(command.bucket) in (None, command.replaces):
+            self.departures += command.bucket in self.external
             if command.location == CLUSTER:
                 self.external.pop(command.bucket, None)
             else:
@@ -513,6 +516,7 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         return [(name, external[name]) if name in external else name for name in sorted(self.names)]
 
     def load(self, state: _NamesState) -> None:
+        self.departures += 1
         self.external = dict(each for each in state if not isinstance(each, str))
         self.names = frozenset(each if isinstance(each, str) else each[0] for each in state)
 

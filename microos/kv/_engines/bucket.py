@@ -239,10 +239,11 @@ class EngineBucket(Bucket[T]):
             return self._is_durable and declared.can_record(self.name)
         if location != self._engine_client.kind:
             return True
-        return self._is_durable and self.name not in self._markers.found
+        return self._is_durable and self._markers.found.get(self.name) != declared.departures
 
     async def _require_keys_here(self, store: DurableStore, deadline: float) -> None:
         markers = self._markers
+        departures = store.declared.departures  # The bucket may move while we are checking.
 
         def time_left() -> float:
             return max(0.0, deadline - self._clock.now())
@@ -255,6 +256,7 @@ class EngineBucket(Bucket[T]):
             await store.require_on_engine(self.name, markers.kind, deadline, mark)
         if self._is_durable:
             await markers.require(self.name, time_left())
+            markers.found[self.name] = departures
 
     def _write_request(
         self,

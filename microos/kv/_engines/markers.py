@@ -3,7 +3,8 @@
 The cluster records only the kind of engine that a bucket is on (`DurableNames`), because nodes may
 reach one server under different URLs. But another server of that kind, or the same one after it has
 lost its table, would make the bucket look empty. So the bucket's marker is written before the
-cluster records the engine, and each process looks for it before its first operation.
+cluster records the engine. Each process looks for it before its first operation, and again after a
+move, which may have ended on another server of the same kind.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ class BucketMarkers:
     def __init__(self, engine_client: EngineClient) -> None:
         self._engine_client = engine_client
         self.kind = engine_client.kind
-        self.found: set[str] = set()
-        """The buckets that `require` has passed. Any thread may read this."""
+        self.found: dict[str, int] = {}
+        """`DurableNames.departures` when each marker was last found. Any thread may read this."""
 
     async def exists(self, bucket: str, wait: float) -> bool:
         request = EngineRead(MARKERS_BUCKET, False, (bucket.encode(),), subject=bucket)
@@ -40,14 +41,12 @@ class BucketMarkers:
                 "the cluster. If you accept that its keys are lost, run "
                 f"`microos kv move {bucket} engine --discard`"
             )
-        self.found.add(bucket)
 
     async def add(self, bucket: str, wait: float, *, is_durable: bool = True) -> None:
         """Write a marker. With `is_durable`, this fails if the server doesn't persist it."""
         await self._write(bucket, _TRUE, is_durable, wait)
 
     async def remove(self, bucket: str, wait: float) -> None:
-        self.found.discard(bucket)
         await self._write(bucket, None, False, wait)
 
     async def _write(self, bucket: str, value: bytes | None, is_durable: bool, wait: float) -> None:

@@ -182,6 +182,21 @@ async def test_another_server_of_the_same_kind_is_not_taken_for_the_bucket_s(
         assert await stock(new).get_many(STOCK) == STOCK
 
 
+async def test_a_running_node_notices_that_a_bucket_has_left_its_server(redis_url: str) -> None:
+    first = {"backend": private(redis_url)}
+    async with (
+        opened(first) as old,
+        opened(first, seeds=[old.address]) as forgotten,
+        opened({"backend": private(redis_url)}, seeds=[old.address]) as new,
+    ):
+        await stock(forgotten).put_many(STOCK)
+        await admin(old, "kv.move", bucket="stock", destination="cluster")
+        await admin(new, "kv.move", bucket="stock", destination="engine")
+
+        await forgotten.kv.durable_usage(timeout=PATIENCE)
+        await assert_refuses(stock(forgotten), "has no trace of it|its keys")
+
+
 async def test_a_table_that_a_restart_has_created_anew_is_not_taken_for_an_empty_bucket(
     postgresql: str, tmp_path: Path
 ) -> None:
