@@ -1134,7 +1134,10 @@ def test_a_cancelled_row_stays_cancelled_although_the_relay_has_read_it(
 def test_a_task_whose_rows_fill_whole_commands_is_cancelled_before_it_starts(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, rows: int
 ) -> None:
-    monkeypatch.setattr(_outbox_tasks.TaskRelay, "run", lambda _: trio.sleep_forever())
+    async def never_relay(_: object) -> None:
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(_outbox_tasks.TaskRelay, "run", never_relay)
     studio = Service("studio")
     started: list[int] = []
 
