@@ -157,7 +157,7 @@ def test_a_missing_migration_is_an_error_that_names_the_command(site: Site) -> N
 def test_a_project_without_the_setting_has_no_migration_and_publishes_on_commit(site: Site) -> None:
     site.variables |= environment_with(*WITHOUT_SQL).variables
     assert "requires the `sql` extra" in site.run("python -m django check", status=1)
-    site.variables["OPTIONS"] = '{"OUTBOX": "archiv"}'
+    site.variables["OPTIONS"] = '{"OUTBOX": "missing"}'
     assert "expected True or a key of DATABASES" in site.run("python -m django check", status=1)
     site.variables["OPTIONS"] = '{"OUTBOX": false}'
 

@@ -173,7 +173,7 @@ async def test_a_wrong_url_fails_at_startup() -> None:
             url.replace("hunter2", "hunter22"): "sentinel_password",
             url.partition("&")[0]: "sentinel_password",
             url.replace(PASSWORD, "hunter2"): "check the user name and the password",
-            url.replace("=main", "=mian"): "the name in `sentinel monitor`",
+            url.replace("=main", "=other"): "the name in `sentinel monitor`",
             f"redis://:hunter2@{host}": "add `?sentinel=NAME`",
             f"{primary.url}?sentinel=main": "must be Sentinels",
             f"{primary.url}?sentinel_password=hunter2": "invalid URL",
