@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Protocol
@@ -50,6 +50,71 @@ class Clock(Protocol):
 def next_second(now: float) -> float:
     """Round up to the next whole second, so that periodic checks share a single wakeup."""
     return math.floor(now) + 1.0
+
+
+class AwakeClock:
+    """A clock that starts at the node's time, and stands still while the process is suspended.
+
+    Args:
+        suspended: Returns the total seconds for which the process has been suspended.
+    """
+
+    def __init__(self, clock: Clock, suspended: Callable[[], float]) -> None:
+        self._clock = clock
+        self._suspended = suspended
+        self._suspended_before = suspended()
+
+    def now(self) -> float:
+        return self._clock.now() - self._lag()
+
+    def _lag(self) -> float:
+        return self._suspended() - self._suspended_before
+
+    def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:
+        """Like `Clock.call_at`, but `at` is a time on this clock."""
+        if at == math.inf:
+            return do_nothing
+        timer = _AwakeTimer(self._clock, self._lag, at, fn)
+        return timer.cancel
+
+    @contextmanager
+    def timeout_at(self, at: float) -> Iterator[trio.CancelScope]:
+        """Like `Clock.timeout_at`, but `at` is a time on this clock."""
+        # The scope has no deadline, because trio would enforce it before we could postpone it.
+        with trio.CancelScope() as scope:
+            cancel_timer = self.call_at(at, scope.cancel)
+            try:
+                yield scope
+            finally:
+                cancel_timer()
+
+
+class _AwakeTimer:
+    """A timer that sets itself again if the process has been suspended in the meantime."""
+
+    def __init__(
+        self, clock: Clock, lag: Callable[[], float], at: float, fn: Callable[[], None]
+    ) -> None:
+        self._clock = clock
+        self._lag = lag
+        self._at = at
+        self._fn = fn
+        self._set()
+
+    def _set(self) -> None:
+        self._due = self._at + self._lag()
+        self._cancel = self._clock.call_at(self._due, self._fire)
+
+    def _fire(self) -> None:
+        if self._at + self._lag() > self._due:
+            self._set()
+        else:
+            self._cancel = do_nothing
+            self._fn()
+
+    def cancel(self) -> None:
+        self._cancel()
+        self._cancel = do_nothing  # It may refer to `_fire`, which would form a cycle.
 
 
 _Spawn = Callable[[Callable[[], Awaitable[None]]], object]

@@ -158,6 +158,7 @@ class Kernel:
         # This node's role in the Raft group.
         parts = GroupParts(
             local=local,
+            starvation=self.starvation,
             tasks=self.tasks,
             telemetry=self.telemetry,
             transport=self.transport,

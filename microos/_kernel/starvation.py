@@ -9,6 +9,9 @@ what it knows (`monitor/_cpu_rules.py`).
 Late timers are used instead of Linux's scheduler statistics because they work on every platform,
 and also reveal a hypervisor that withholds the CPU and a tool that throttles with SIGSTOP.
 
+A long stall means that the process was suspended, which doesn't count against its tasks' timeouts
+and lease (`seconds_suspended`).
+
 Source: jHiccup and Hadoop's `JvmPauseMonitor` also measure pauses by oversleeping.
 """
 
@@ -32,6 +35,9 @@ from microos.gossip.members import MemberState
 STALL_MIN = 0.1
 """Shorter stalls, in seconds, are ordinary scheduling delays."""
 
+SUSPENSION_MIN = 1.0
+"""A stall of this many seconds counts as a suspension of the process."""
+
 WINDOW = 15.0
 """Seconds for which a stall counts, and thus for which a shortage is reported after it ends."""
 
@@ -51,6 +57,12 @@ CLOSE_WATCH = 2.0
 class _Stall(NamedTuple):
     ended_at: float
     seconds: float
+
+
+class _Sample(NamedTuple):
+    due: float
+    active_before: float
+    suspended_before: float
 
 
 class StarvationDetector:
@@ -74,6 +86,8 @@ class StarvationDetector:
         )
         self._stalls: deque[_Stall] = deque()
         """The stalls that ended within `WINDOW`, oldest first."""
+        self._sample = _Sample(due=inf, active_before=0.0, suspended_before=0.0)
+        """The pending sample. It is replaced as a whole, because other threads read it."""
         self._supply: CpuSupply = ""
         self.is_chronic = False
         """Whether this process stalls again and again, so that routine work should slow down."""
@@ -86,6 +100,20 @@ class StarvationDetector:
         """Whether this process lacks CPU time, so that optional work should wait."""
         return bool(self._supply)
 
+    def seconds_suspended(self) -> float:
+        """Return for how long this process has been suspended in total. Thread-safe.
+
+        The result is up to a second short for each suspension, which may begin between samples.
+        """
+        # When the process resumes, all timers fire together, and our caller's may precede that of
+        # `run`. So we also count the time by which the pending sample is overdue.
+        sample = self._sample
+        lag = self._clock.now() - sample.due
+        if lag < SUSPENSION_MIN:
+            return sample.suspended_before
+        stalled_for = lag - (self._active_seconds() - sample.active_before)
+        return sample.suspended_before + (stalled_for if stalled_for >= SUSPENSION_MIN else 0.0)
+
     def _supplies_with(self, node_id: NodeId) -> tuple[CpuSupply, CpuSupply]:
         peer = self._members.address_book.get(node_id)
         # Ignore the CPU shortage of a dead peer, which could never announce that it has ended.
@@ -97,6 +125,7 @@ class StarvationDetector:
         while True:
             due = self._next_sample_time()
             active_before = self._active_seconds()
+            self._sample = _Sample(due, active_before, self.seconds_suspended())
             await self._clock.sleep_until(due)
             now = self._clock.now()
             lag = max(0.0, now - due)

@@ -156,7 +156,7 @@ class call_context(HandlerDeadline):
         self.deadline = call.deadline
         self.inherited_flags = inherited_flags
         self.waits_until = waits_until
-        self._now = now
+        self.now = now
         self._deadline_token = current_deadline.set(self)
         self._acting = None if call.identity is None else acting_as(call.identity)
         self._user_token = _acting.set(self._acting)

@@ -426,9 +426,8 @@ class _EndpointServer:
 
         # Run the handler in the cheapest way that this endpoint allows.
         inherited = incoming.flags & INHERITED
-        context = call_context(
-            self._initial_node, call, self._scheduler.now, inherited, incoming.waits_until
-        )
+        now = incoming.now or self._scheduler.now
+        context = call_context(self._initial_node, call, now, inherited, incoming.waits_until)
         with context, self._sentry_scope():
             try:
                 if self._has_streams or incoming.flags & STREAMS:
@@ -671,7 +670,8 @@ class _EndpointServer:
         outer = current_deadline.get()
         inherited = 0 if outer is None else outer.inherited_flags
         waits_until = -inf if outer is None else outer.waits_until
-        with call_context(self._runner.node, current, self._scheduler.now, inherited, waits_until):
+        now = self._scheduler.now if outer is None else outer.now
+        with call_context(self._runner.node, current, now, inherited, waits_until):
             return await call._run(*arguments)
 
     def _keyword_values(self, call: HandlerCall) -> list[Any]:

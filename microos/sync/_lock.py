@@ -693,7 +693,7 @@ class Lock(Handle):
             session = await self._kernel.log.session(
                 self._ttl,
                 timeout=self._request_timeout(),
-                is_detached=self._is_detached,
+                kind="detached" if self._is_detached else "plain",
             )
             self._session = session
             try:

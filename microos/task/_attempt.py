@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
+from microos._base.clock import AwakeClock, Clock
 from microos._base.codec import encode
 from microos._base.exceptions import leaves_of, origin_of, release_frames, unwrap_group
 from microos._base.telemetry import sentry
@@ -123,13 +123,16 @@ class AttemptHost(NamedTuple):
     portal: Portal
     store: Callable[[], TaskStore]
     """Called in the function's thread, where it may wait for the node to open."""
+    seconds_suspended: Callable[[], float] = lambda: 0.0
+    """A child needn't measure this, because its parent enforces the timeout."""
 
     @classmethod
     def of(cls, store: TaskStore) -> AttemptHost:
         kernel = store.kernel
         runtime = kernel.runtime
         portal = kernel.tasks.portal
-        return cls(kernel.node_id, runtime.clock, runtime.observe, portal, lambda: store)
+        suspended = kernel.starvation.seconds_suspended
+        return cls(kernel.node_id, runtime.clock, runtime.observe, portal, lambda: store, suspended)
 
 
 class LocalAttempt:
@@ -156,13 +159,13 @@ class LocalAttempt:
         self.is_strict = assignment.is_strict
         self.was_declined = assignment.was_declined
         self.has_ended = False
-        self.handler_deadline = HandlerDeadline(inf, host.clock.now)
+        self._clock = AwakeClock(host.clock, host.seconds_suspended)
+        self.handler_deadline = HandlerDeadline(inf, self._clock.now)
         self._steps: AttemptSteps | None = None
         """Created on demand, so that a task without steps doesn't pay for it."""
         self._creating_steps = threading.Lock()
         self._has_used_steps = False
         self._host = host
-        self._clock = host.clock
         self._function = function
         self._assignment = assignment
         self._listener = listener
@@ -285,6 +288,7 @@ class LocalAttempt:
             span=assignment.span,
             is_own=True,
             waits_until=self.handler_deadline.waits_until,
+            now=self._clock.now,
             on_start=self._note_start,
             span_fields={TASK_ID: assignment.id, "attempt": assignment.attempt},
         )

@@ -30,6 +30,7 @@ from math import inf
 import trio
 
 from microos._base import platform
+from microos._base.clock import AwakeClock
 from microos._base.forks import close_in_children
 from microos._base.telemetry.durations import HANDLER_DURATIONS
 from microos._base.telemetry.log_record import log_event
@@ -502,7 +503,7 @@ class _ProcessAttempt:
         return await self._conclude(child, was_killed=True)
 
     async def _run_within_timeout(self, child: _Child) -> None:
-        clock = self._clock
+        clock = AwakeClock(self._clock, self._pool.kernel.starvation.seconds_suspended)
         with clock.timeout_at(clock.now() + self._function.endpoint.options.timeout):
             await child.start_attempt(self._assignment, self._listener)
             await child.wait_finished()

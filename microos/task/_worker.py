@@ -4,7 +4,8 @@
                   └──── pause: the node is stopping, or its event loop is blocked
 
 The registration is tied to a session, like a lock. If that session is lost, the tasks may already
-have been assigned elsewhere, so the worker stops its attempts and registers again.
+have been assigned elsewhere, so the worker stops its attempts and registers again. Unlike a lock's
+session, this one outlasts a suspension of the process, provided that the leader hasn't ended it.
 
 Starting an attempt costs no commit, so the state machine never knows whether one has started. Only
 the worker can therefore hand a task back (`PauseWorker`). If gossip merely suspects a worker, its
@@ -210,7 +211,8 @@ class TaskWorker:
     async def _open_session(self) -> NodeSession:
         if self._kernel.access.is_token_pending:
             await self._kernel.access.authority.wait_for_token(inf)
-        return await self._kernel.log.session(self._kernel.settings.sync.ttl, timeout=TIMEOUT)
+        ttl = self._kernel.settings.sync.ttl
+        return await self._kernel.log.session(ttl, timeout=TIMEOUT, kind="outlasts_suspension")
 
     async def _work(self, registration: _Registration, jobs: TaskPool) -> None:
         """Take tasks until the session is lost, or the node is stopping and has none left."""
@@ -363,9 +365,9 @@ class TaskWorker:
         try:
             may_start = slot is None or await self._slots.wait(slot)
             started_at = self._clock.now()
-            # A process that resumes after a long pause can get here before it has been cancelled.
-            # By then, the task may be running on another worker.
-            if not may_start or registration.session.lost:
+            # A process that resumes after a long pause can get here before it has heard from the
+            # leader. By then, the task may be running on another worker.
+            if not may_start or not registration.session.is_certain:
                 end = AttemptEnd(AttemptOutcome("unstarted"))
             elif assignment.expires is not None and self._clock.wall() >= assignment.expires:
                 end = AttemptEnd(AttemptOutcome("expired"))

@@ -50,6 +50,8 @@ class IncomingCall(msgspec.Struct, frozen=True):
     """The fields of the handler's span, if the call delivers a durable event."""
     waits_until: float = -inf
     """Until when a task or an event handler waits if its own calls and writes are shed."""
+    now: Callable[[], float] | None = None
+    """Reads the clock of `deadline` and `waits_until`, if that is a task's `AwakeClock`."""
 
 
 class HandlerStreams(msgspec.Struct, frozen=True):

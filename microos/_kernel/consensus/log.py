@@ -21,7 +21,7 @@ from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.sessions.driver import SessionManager
-from microos._kernel.consensus.sessions.session import HISTORY_REPLACED, NodeSession
+from microos._kernel.consensus.sessions.session import HISTORY_REPLACED, NodeSession, SessionKind
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.handle import in_caller, in_node
@@ -225,12 +225,12 @@ class ReplicatedLog:
         return await self._paths.run(_send, sessions, state_machine, command, session, deadline)
 
     async def session(
-        self, ttl: float, *, timeout: float, is_detached: bool = False
+        self, ttl: float, *, timeout: float, kind: SessionKind = "plain"
     ) -> NodeSession:
         """Return this node's session for leases with the given TTL, opening one if necessary.
 
         Both durations are in seconds. A TTL shorter than two election timeouts is raised to that
-        minimum. For `is_detached`, see `SessionInfo`.
+        minimum.
 
         Raises:
             NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
@@ -246,7 +246,7 @@ class ReplicatedLog:
                 reason="deadline",
             )
         group = await self.wait_joined(deadline)
-        return await group.sessions.get(ttl, deadline, is_detached=is_detached)
+        return await group.sessions.get(ttl, deadline, kind)
 
     def is_in_log(self, session: NodeSession) -> bool:
         """Return whether the cluster may still honor a session, even if this node has lost it."""

@@ -7,6 +7,7 @@ import msgspec
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
+from microos._kernel.starvation import StarvationDetector
 from microos._kernel.tasks import NodeTasks
 from microos._kernel.telemetry import NodeTelemetry
 from microos._kernel.transport import NodeTransport
@@ -21,3 +22,4 @@ class GroupParts(msgspec.Struct, frozen=True):
     transport: NodeTransport
     members: MemberDirectory
     state_machines: StateMachineRegistry
+    starvation: StarvationDetector

@@ -49,10 +49,10 @@ class HandlerDeadline:
         now: Reads the clock of the handler's node, from any thread.
     """
 
-    __slots__ = ("_now", "deadline", "inherited_flags", "waits_until")
+    __slots__ = ("deadline", "inherited_flags", "now", "waits_until")
 
     def __init__(self, deadline: float, now: Callable[[], float]) -> None:
-        self._now = now
+        self.now = now
         self.deadline = deadline
         """The deadline, according to the node's clock. It is reset to `inf` when the handler
         returns, so that it no longer applies to any background tasks that the handler spawned.
@@ -68,7 +68,7 @@ class HandlerDeadline:
 
     def wait_left(self) -> float:
         """Return the seconds until `waits_until`."""
-        return self.waits_until - self._now()
+        return self.waits_until - self.now()
 
     def time_left(self) -> float:
         """Return the seconds until the deadline, which are negative once it has passed.
@@ -76,7 +76,7 @@ class HandlerDeadline:
         Never compare `deadline` with your own clock instead. The handler may be using a second
         node, whose clock differs by hours.
         """
-        return self.deadline - self._now()
+        return self.deadline - self.now()
 
 
 current_deadline: ContextVar[HandlerDeadline | None] = ContextVar("current_deadline", default=None)

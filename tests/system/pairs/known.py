@@ -8,11 +8,4 @@ from __future__ import annotations
 
 from tests.support.pairs.defects import Defect
 
-DEFECTS = (
-    Defect(
-        "a paused machine interrupts its tasks",
-        needs="pause",
-        symptoms=("doctor reports failed_tasks",),
-        example="uvicorn embedded postgresql pause spike",
-    ),
-)
+DEFECTS: tuple[Defect, ...] = ()

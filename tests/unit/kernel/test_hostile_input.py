@@ -31,7 +31,7 @@ from microos._kernel.consensus.disk.snapshot_transfer import (
     SnapshotPiece,
 )
 from microos._kernel.consensus.member.group import MemberGroup
-from microos._kernel.consensus.sessions.driver import SUBMIT
+from microos._kernel.consensus.sessions.driver import SUBMIT, _KeepAlive
 from microos._kernel.consensus.sessions.expiry import KeepAliveRequest, KeepAliveResponse
 from microos._kernel.formation.epochs import CONFIRM
 from microos._kernel.formation.join import STATE_CLUSTER
@@ -111,7 +111,7 @@ def test_a_member_cannot_close_the_session_of_another_member() -> None:
             faulty.log.group.sessions._handle_response = lambda reply, _: responses.append(reply)  # type: ignore[assignment, method-assign]
             keep_alive = encode(KeepAliveRequest(1, sessions))
             leader.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, keep_alive)
-            group.sessions._sent[7] = 0.0, leader.node_id
+            group.sessions._sent[7] = _KeepAlive(0.0, 0.0, leader.node_id)
             response = encode(KeepAliveResponse(7, (), sessions))
             owner.transport._frame(Channel.SESSION, faulty.node_id, faulty.local.boot, response)
 

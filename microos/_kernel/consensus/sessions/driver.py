@@ -15,6 +15,11 @@ clock rates differ by less than `DerivedTimeouts.clock_drift_max`. Three rules e
 - Once a session's expiry has been proposed, none of its keep-alives are acknowledged.
 - A lost session stays lost, even if an acknowledgement arrives later.
 
+If a whole machine is suspended, so is its leader, which then expires nothing. A session of the
+kind `outlasts_suspension` therefore doesn't count the time for which its process was suspended, and
+lets the leader decide: an acknowledgement proves that the session has never ended. Until a response
+arrives, somebody else may have its leases. Running tasks can accept that, whereas locks can't.
+
 A new leader resets every session's TTL when it commits its first entry, so repeated failovers could
 keep a dead session alive forever. To prevent that, the leader checkpoints a session's remaining
 time in the Raft log once the session hasn't been renewed for half its TTL. Further keep-alives for
@@ -45,6 +50,7 @@ Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 200
 
 from collections.abc import Callable, Collection
 from math import ceil, inf, log
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -68,7 +74,7 @@ from microos._kernel.consensus.sessions.expiry import (
     SessionExpiry,
 )
 from microos._kernel.consensus.sessions.sender import CommandSender
-from microos._kernel.consensus.sessions.session import NodeSession
+from microos._kernel.consensus.sessions.session import NodeSession, SessionKind
 from microos._kernel.net.wire import Channel
 from microos.errors import MicroosError, NoQuorumError, OverloadedError
 from microos.raft.composite import SYSTEM, CompositeStateMachine, StateMachineRestored
@@ -101,6 +107,12 @@ _decode: Decoder[KeepAliveRequest | KeepAliveResponse] = Decoder(
 )
 
 
+class _KeepAlive(NamedTuple):
+    sent_at: float
+    suspended_before: float
+    to: NodeId
+
+
 class SessionManager:
     """Opens and renews a node's sessions. The leader's side is delegated to `expiry`."""
 
@@ -118,17 +130,18 @@ class SessionManager:
         self._calls = parts.transport.calls
         self._members = parts.members
         self._registry = parts.state_machines
+        self._suspended = parts.starvation.seconds_suspended
 
-        self._own: dict[tuple[float, bool], NodeSession] = {}
-        """This node's sessions, keyed by their TTL and by whether they are detached."""
+        self._own: dict[tuple[float, SessionKind], NodeSession] = {}
+        """This node's sessions, keyed by their TTL and kind."""
         parts.transport.links.watchdogs.shortest_lease = self._shortest_lease
         self._open_lock = trio.Lock()
         """Held while a session is opened, so that concurrent tasks share it."""
 
         self._keep_alive_number = 0
         """The number of the latest keep-alive."""
-        self._sent: dict[int, tuple[float, NodeId]] = {}
-        """The send time and recipient of each keep-alive, keyed by its number."""
+        self._sent: dict[int, _KeepAlive] = {}
+        """The unacknowledged keep-alives, keyed by their numbers."""
         self._leader_is_silent = False
         """Whether the leader has yet to respond to the last keep-alive sent directly to it."""
         self._forwarder: NodeId | None = None
@@ -165,7 +178,7 @@ class SessionManager:
             self._check_link,
         )
 
-    async def get(self, ttl: float, deadline: float, *, is_detached: bool = False) -> NodeSession:
+    async def get(self, ttl: float, deadline: float, kind: SessionKind = "plain") -> NodeSession:
         """Return this node's session with the given TTL, opening one if necessary.
 
         Args:
@@ -173,23 +186,22 @@ class SessionManager:
                 minimum. If this node's locks use many distinct TTLs, the value is also rounded up
                 by at most 25%.
             deadline: The deadline on the node's clock, in seconds.
-            is_detached: See `SessionInfo`.
 
         Raises:
             NoQuorumError, UncertainError, OverloadedError: If the session wasn't opened in time.
         """
         ttl = max(ttl, self._timeouts.ttl_min)
-        session = self._usable(ttl, is_detached)
+        session = self._usable(ttl, kind)
         if session is not None:
             return session
         with self._clock.timeout_at(deadline) as scope:
             async with self._open_lock:
-                ttl = self._shared_ttl(ttl, is_detached)
+                ttl = self._shared_ttl(ttl, kind)
                 # Another task may have opened the session while this one waited for the lock.
-                session = self._usable(ttl, is_detached)
+                session = self._usable(ttl, kind)
                 if session is None:
-                    session = await self._open(ttl, is_detached, deadline)
-                    self._own[ttl, is_detached] = session
+                    session = await self._open(ttl, kind, deadline)
+                    self._own[ttl, kind] = session
                     self._renewal_needed.set()
                     self._session_added.set()
                 return session
@@ -198,20 +210,20 @@ class SessionManager:
 
     def peek(self, ttl: float) -> NodeSession | None:
         """Return the session that `get` would, or None if that might have to wait. Thread-safe."""
-        session = self._own.get((max(ttl, self._timeouts.ttl_min), False))
+        session = self._own.get((max(ttl, self._timeouts.ttl_min), "plain"))
         return None if session is None or session.peek_lost() else session
 
-    def _shared_ttl(self, ttl: float, is_detached: bool) -> float:
+    def _shared_ttl(self, ttl: float, kind: SessionKind) -> float:
         """Round `ttl` up if there are already too many distinct TTLs."""
-        if (ttl, is_detached) in self._own or len(self._own) < EXACT_TTLS:
+        if (ttl, kind) in self._own or len(self._own) < EXACT_TTLS:
             return ttl
         return max(ttl, TTL_STEP ** ceil(log(ttl, TTL_STEP)))
 
-    def _usable(self, ttl: float, is_detached: bool) -> NodeSession | None:
-        session = self._own.get((ttl, is_detached))
+    def _usable(self, ttl: float, kind: SessionKind) -> NodeSession | None:
+        session = self._own.get((ttl, kind))
         return None if session is None or session.lost else session
 
-    async def _open(self, ttl: float, is_detached: bool, deadline: float) -> NodeSession:
+    async def _open(self, ttl: float, kind: SessionKind, deadline: float) -> NodeSession:
         """Register a new session in the log, and return it."""
         if len(self._own) >= limits.SESSION_WINDOW:
             raise OverloadedError(
@@ -230,7 +242,7 @@ class SessionManager:
             node_id=self._node,
             boot=self._boot,
             ended=self._left_by_predecessor(),
-            is_detached=is_detached,
+            is_detached=kind == "detached",
         )
         result = await self.sender.submit(
             SYSTEM, encode(command), session=None, deadline=deadline, nonce=nonce
@@ -244,6 +256,7 @@ class SessionManager:
                     deadline=self._local_expiry(sent_at, ttl),
                     now=self._clock.now,
                     history=self._registry.history,
+                    suspended=self._suspended if kind == "outlasts_suspension" else None,
                 )
             case CommandRejected() as rejection:
                 raise rejection.to_error()
@@ -449,7 +462,7 @@ class SessionManager:
 
     def _send_keep_alive(self, to: NodeId, ids: tuple[SessionId, ...]) -> None:
         self._keep_alive_number += 1
-        self._sent[self._keep_alive_number] = self._clock.now(), to
+        self._sent[self._keep_alive_number] = _KeepAlive(self._clock.now(), self._suspended(), to)
         while len(self._sent) > UNANSWERED_MAX:
             del self._sent[next(iter(self._sent))]
         message = KeepAliveRequest(self._keep_alive_number, ids)
@@ -464,7 +477,7 @@ class SessionManager:
             self._session_added = trio.Event()
             # Reading `lost` ends an overdue session, which cancels the blocks that depend on it.
             live = [session for session in self._own.values() if not session.lost]
-            next_deadline = min((session.deadline for session in live), default=inf)
+            next_deadline = min((session.gives_up_at for session in live), default=inf)
             with self._clock.timeout_at(next_deadline):
                 await self._session_added.wait()
 
@@ -503,8 +516,8 @@ class SessionManager:
             self._send(to, Channel.SESSION, encode(response))
 
     def _handle_response(self, response: KeepAliveResponse, sender: NodeId) -> None:
-        sent, to = self._sent.get(response.number, (0.0, None))
-        if to != sender:
+        sent = self._sent.get(response.number)
+        if sent is None or sent.to != sender:
             return  # The response is a duplicate, is too old, or comes from the wrong node.
         del self._sent[response.number]
         if sender == self._consensus.leader:
@@ -515,7 +528,7 @@ class SessionManager:
             if session.id in response.renewed:
                 # The lease counts from when the keep-alive was sent, so a delayed response can't
                 # extend it past the leader's deadline.
-                session.renew(self._local_expiry(sent, session.ttl))
+                session.renew(self._local_expiry(sent.sent_at, session.ttl), sent.suspended_before)
             elif session.id in response.gone:
                 session.end("expired")
 

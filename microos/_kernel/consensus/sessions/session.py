@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
+from typing import Literal
 
 from microos._base import limits, shared_state
 from microos._base.types import SessionId
 from microos.errors import NoQuorumError
+
+SessionKind = Literal["plain", "detached", "outlasts_suspension"]
+"""For `detached`, see `SessionInfo`, and for `outlasts_suspension`, see `driver.py`."""
 
 HISTORY_REPLACED = "history_replaced"
 """The reason of the error that `abandoned_error` returns."""
@@ -26,10 +30,21 @@ def abandoned_error() -> NoQuorumError:
 
 
 class NodeSession:
-    """A session that this node owns."""
+    """A session that this node owns.
+
+    Args:
+        suspended: If the session may outlast a suspension of this process (see `driver.py`), this
+            returns the total seconds for which the process has been suspended.
+    """
 
     def __init__(
-        self, id: SessionId, ttl: float, deadline: float, now: Callable[[], float], history: int = 0
+        self,
+        id: SessionId,
+        ttl: float,
+        deadline: float,
+        now: Callable[[], float],
+        history: int = 0,
+        suspended: Callable[[], float] | None = None,
     ) -> None:
         self.id = id
         self.history = history
@@ -40,6 +55,9 @@ class NodeSession:
         self.released_at = inf
         """When a lock was last released, on the node's clock, or infinity if none has been."""
         self._now = now
+        self._suspended = suspended
+        self._suspended_before = 0.0 if suspended is None else suspended()
+        """The result of `suspended` when the latest acknowledged keep-alive was sent."""
         self._ended = ""
         self._sequence = 0
         self._open: dict[int, None] = {}
@@ -48,23 +66,40 @@ class NodeSession:
         self._on_lost: dict[object, Callable[[], None]] = {}
 
     @property
+    def gives_up_at(self) -> float:
+        """When the session is lost unless it is renewed, on the node's clock."""
+        if self._suspended is None:
+            return self.deadline
+        return self.deadline + max(0.0, self._suspended() - self._suspended_before)
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the session is guaranteed to be valid, as opposed to merely not yet `lost`."""
+        return not self.lost and self._now() < self.deadline
+
+    @property
     def lost(self) -> str:
         """Why the session ended (`expired` or `revoked`), or an empty string if it's still valid.
 
         A lost session never becomes valid again.
         """
-        if not self._ended and self._now() >= self.deadline:
+        if not self._ended and self._now() >= self.gives_up_at:
             self.end("expired")
         return self._ended
 
     def peek_lost(self) -> str:
         """Like `lost`, but thread-safe, because it never runs the `on_lost` callbacks."""
-        return self._ended or ("expired" if self._now() >= self.deadline else "")
+        return self._ended or ("expired" if self._now() >= self.gives_up_at else "")
 
-    def renew(self, deadline: float) -> None:
-        """Extend the deadline, unless the session is lost."""
-        if not self.lost:
-            self.deadline = max(self.deadline, deadline)
+    def renew(self, deadline: float, suspended_before: float = 0.0) -> None:
+        """Extend the deadline, unless the session is lost.
+
+        Args:
+            suspended_before: The result of `suspended` when the keep-alive was sent.
+        """
+        if not self.lost and deadline > self.deadline:
+            self.deadline = deadline
+            self._suspended_before = suspended_before
 
     def end(self, reason: str) -> None:
         """End the session permanently, and run the `on_lost` callbacks."""

@@ -192,7 +192,7 @@ def test_a_delayed_acknowledgement_extends_a_lease_only_from_when_it_was_request
     parts.local.runtime.clock.now = lambda: watch.now
     leader = NodeId("leader")
     manager = SessionManager(parts, MagicMock(leader=leader, election_timeout=0.1), MagicMock())
-    manager._own[session.ttl, False] = session
+    manager._own[session.ttl, "plain"] = session
     watch.now = 1.0
     manager._renew((session.id,))
 
