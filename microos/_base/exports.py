@@ -64,7 +64,7 @@ PUBLIC_MODULES = (
 INTEGRATIONS = tuple(
     f"microos.integrations.{name}"
     for name in (
-        *("cachelib", "channels", "django", "fastapi"),
+        *("cachelib", "celery", "channels", "django", "fastapi"),
         *("flask", "gunicorn", "limits", "starlette"),
     )
 )

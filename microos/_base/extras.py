@@ -11,6 +11,7 @@ REQUIREMENTS = {
     "auth": ["joserfc>=1.8", "zxcvbn>=4.5"],
     "cachelib": ["cachelib>=0.13"],
     "cassandra": ["cassandra-driver>=3.29.2"],
+    "celery": ["celery>=5.5", "cronsim>=2.7", "tzdata>=2024.1"],
     "channels": ["channels>=4.2.2"],
     "cli": ["click>=8.3.3", "rich>=14"],
     "codegen": ["datamodel-code-generator>=0.118", "black>=26.3.1", "isort>=6"],

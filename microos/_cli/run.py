@@ -83,7 +83,7 @@ def parser() -> argparse.ArgumentParser:
         "targets",
         metavar="MODULE:SERVICE",
         nargs="+",
-        help="a `microos.Service` to import, such as shop.orders:service",
+        help="a `microos.Service` or a Celery application to import, such as shop.orders:service",
     )
     add(
         "--workers",
@@ -96,7 +96,7 @@ def parser() -> argparse.ArgumentParser:
         dest="task",  # An option that is named after a section of the settings overrides it.
         metavar="NAME,...",
         type=lambda names: {"only": [name.strip() for name in names.split(",")]},
-        help="run only these task functions (default: all)",
+        help="run only these task functions or Celery queues (default: all)",
     )
     add(
         "--client",
@@ -227,13 +227,13 @@ class ServiceProcess:
         # Imported here because a supervisor needs neither trio nor the node.
         from microos._node.startup.open import opener
 
-        services = self._import_services()
+        services, settings = self._import_services()
         middleware = [import_target(target, "a function", callable) for target in self.middleware]
         front_end = self.front_end or choose_front_end(services, middleware)
         open_node = opener(
             services,
             seeds=(),
-            settings=self.settings,
+            settings=settings,
             middleware=middleware,
             observe=None,
             client=False,
@@ -263,22 +263,35 @@ class ServiceProcess:
             link.may_start.wait()
         return _run_with_front_end(front_end, run_node, stop_requests)
 
-    def _import_services(self) -> list[Service]:
+    def _import_services(self) -> tuple[list[Service], Settings]:
+        """Return the services, and the settings, to which a Celery application may add."""
         # Deferred for the reason that `_serve` gives.
         from microos.service._service import Service
         from microos.trace._instrumentation import instrument
 
         if self.targets:
             instrument(self.settings.trace)  # The modules may connect to a database on import.
-        services = [
-            import_target(target, "a microos.Service", lambda value: isinstance(value, Service))
-            for target in self.targets
-        ]
+
+        def can_serve(value: object) -> bool:
+            celery = sys.modules.get("celery")
+            return isinstance(value, (Service, celery.Celery) if celery else Service)
+
+        services = []
+        settings = self.settings
+        for target in self.targets:
+            value = import_target(target, "a microos.Service", can_serve)
+            if isinstance(value, Service):
+                services.append(value)
+            else:
+                from microos.integrations.celery import _services as bridge
+
+                settings = bridge.with_worker_settings(target, settings)
+                services += bridge.celery_services(target, settings)
         names = [service.name for service in services]
         for name in names:
             if names.count(name) > 1:
                 raise SettingsError([f"the service {name!r} is listed twice; list it only once"])
-        return services
+        return services, settings
 
 
 def _exit_soon_if_aborted(stop_requests: StopRequests) -> None:

@@ -92,6 +92,7 @@ from microos.task._child_messages import (
     ChildReturned,
     ChildSetup,
     ChildTelemetry,
+    ChildTimeLimit,
     ForkServerLoaded,
     ImportPath,
     frame,
@@ -261,6 +262,9 @@ class _Parent:
 
     def on_progress(self, fraction: float, message: str, data: bytes) -> None:
         self.send(ChildProgress(fraction, message, data))
+
+    def on_time_limit(self, seconds: float) -> None:
+        self.send(ChildTimeLimit(seconds))
 
     def on_return(self) -> None:
         self.send(ChildReturned())

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
+from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any
 
@@ -115,14 +116,19 @@ def _phrase(status: int) -> str:
     return next((each.phrase for each in HTTPStatus if each == status), "Error")
 
 
-def process_node() -> Any:
-    """Return the application's node with the blocking API, or a default node if it has none."""
+def default_to(create_lazy_node: Callable[[], Any]) -> None:
+    """Give the process a default node, unless the application has one."""
     for open_now in deferred_node:
         open_now()
     if not (nodes or lazy_nodes):
         with _default_lock:
             if not lazy_nodes:
-                default_nodes.append(blocking.lazy())
+                default_nodes.append(create_lazy_node())
+
+
+def process_node() -> Any:
+    """Return the application's node with the blocking API, or a default node if it has none."""
+    default_to(blocking.lazy)
     if default_nodes and (default_nodes[0]._node is not None or not nodes):
         return default_nodes[0]
     return blocking.current_node()

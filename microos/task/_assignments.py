@@ -48,6 +48,7 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How many of the function's `attempts` the task has used up."""
     is_compensation: bool = False
     priority: int = 0
+    interruptions: int = 0
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -147,6 +148,7 @@ class AssignmentFeed:
                     attempt=task.attempts,
                     setbacks=task.failures + task.crashes,
                     failures=task.failures,
+                    interruptions=task.interruptions,
                     is_compensation=task.compensates is not None,
                     expires=task.expires,
                     priority=task.priority,

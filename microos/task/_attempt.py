@@ -100,6 +100,9 @@ class AttemptListener(Protocol):
 
     def on_progress(self, fraction: float, message: str, data: bytes) -> None: ...
     def on_overdue(self) -> None: ...
+    def on_time_limit(self, seconds: float) -> None:
+        """Called in the function's thread, if it replaces its timeout with one that starts now."""
+
     def on_return(self) -> None:
         """Called in the function's thread, before its return value is encoded."""
 
@@ -365,6 +368,14 @@ class LocalAttempt:
         return CurrentTask(assignment.id, assignment.name, assignment.attempt, self)
 
     @property
+    def assignment(self) -> Assignment:
+        return self._assignment
+
+    def limit_time(self, seconds: float) -> None:
+        """Have a child killed after so many seconds from now, instead of at its timeout."""
+        self._listener.on_time_limit(seconds)
+
+    @property
     def is_saga(self) -> bool:
         """Whether the task is a compensation, or has begun a step or registered a compensation."""
         task = self._assignment
@@ -410,12 +421,13 @@ class LocalAttempt:
         self._listener.on_progress(*self._progress)
 
 
-def timed_out(function: BoundTask, action: str) -> AttemptEnd:
-    """Return the end of an attempt that was cancelled or killed at its timeout."""
-    timeout = function.endpoint.options.timeout
+def timed_out(function: BoundTask, action: str, own_limit: float | None = None) -> AttemptEnd:
+    """Return the end of an attempt that was cancelled or killed at its timeout or its own limit."""
+    timeout = function.endpoint.options.timeout if own_limit is None else own_limit
+    option = "the `timeout` of `Service.task`" if own_limit is None else "its time limit"
     problem = (
-        f"the attempt timed out after {timeout:g} s and was {action}; raise the `timeout` of "
-        "`Service.task` if it needs longer"
+        f"the attempt timed out after {timeout:g} s and was {action}; raise {option} if it needs "
+        "longer"
     )
     error = RemoteError(f"{function.endpoint.name}: {problem}", reason="timeout")
     outcome = AttemptOutcome("failed", problem, _pack(error))

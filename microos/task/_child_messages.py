@@ -130,6 +130,12 @@ class ChildRegistered(NamedTuple):
     """The current seeds. Those in `ChildSetup` may all have been replaced since."""
 
 
+class ChildTimeLimit(NamedTuple):
+    """The running attempt replaces its function's timeout with one that starts now."""
+
+    seconds: float
+
+
 class ChildTelemetry(NamedTuple):
     spans: list[PortableSpan]
     durations: list[tuple[str, str, str, float]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from numbers import Real
-from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
 from microos._base import limits
 from microos._base.arguments import require_seconds, require_str
@@ -13,6 +13,9 @@ from microos._base.telemetry.log_record import safe_str
 from microos._base.values.times import Duration, to_seconds
 from microos._kernel.execution.handle import Handle, HandlerDeadline, any_thread
 from microos.task._progress import encode_progress
+
+if TYPE_CHECKING:
+    from microos.task._assignments import Assignment
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -85,9 +88,12 @@ class RunningAttempt(Protocol):
     @property
     def task(self) -> CurrentTask: ...
     @property
+    def assignment(self) -> Assignment: ...
+    @property
     def is_saga(self) -> bool: ...
     def steps(self) -> Steps: ...
     def set_progress(self, fraction: float, message: str, data: bytes) -> None: ...
+    def limit_time(self, seconds: float) -> None: ...
     def note_ignored_field(self, problem: str) -> None: ...
     def note_exit(self) -> None: ...
     def note_return(self) -> None: ...

@@ -57,6 +57,7 @@ from microos.task._child_messages import (
     ChildReturned,
     ChildSetup,
     ChildTelemetry,
+    ChildTimeLimit,
     frame,
     take_frame,
 )
@@ -269,6 +270,9 @@ class _Child:
 
         # The current attempt, and what the child has said about it.
         self.listener: AttemptListener | None = None
+        self.timeout_scope = trio.CancelScope()
+        self.own_limit: float | None = None
+        """The seconds with which the attempt has replaced its function's timeout, if it has."""
         self.has_returned = False
         """Whether the function has returned, although its result may not have arrived yet."""
         self.is_flushing = False
@@ -288,6 +292,7 @@ class _Child:
 
     async def start_attempt(self, assignment: Assignment, listener: AttemptListener) -> None:
         self.listener = listener
+        self.own_limit = None
         self.has_returned = False
         self.is_flushing = False
         self.finished = None
@@ -426,6 +431,10 @@ class _Child:
             case ChildProgress(fraction, text, data):
                 if self.listener is not None:  # There is none before the first attempt.
                     self.listener.on_progress(fraction, text, data)
+            case ChildTimeLimit(seconds):
+                if not self.timeout_scope.cancel_called:
+                    self.own_limit = seconds
+                    self.timeout_scope.deadline = trio.current_time() + seconds
             case ChildReturned():
                 self.has_returned = True
             case ChildFlushing():
@@ -503,7 +512,8 @@ class _ProcessAttempt:
 
     async def _run_within_timeout(self, child: _Child) -> None:
         clock = self._clock
-        with clock.timeout_at(clock.now() + self._function.endpoint.options.timeout):
+        timeout = self._function.endpoint.options.timeout
+        with clock.timeout_at(clock.now() + timeout) as child.timeout_scope:
             await child.start_attempt(self._assignment, self._listener)
             await child.wait_finished()
         # The function itself has ended in time, so killing the child now would only lose its
@@ -533,7 +543,7 @@ class _ProcessAttempt:
             return AttemptEnd(AttemptOutcome("crashed", child.describe_exit()))
         if self._stop_reason:
             return AttemptEnd(AttemptOutcome("interrupted", self._stop_reason))
-        return timed_out(self._function, "killed")
+        return timed_out(self._function, "killed", child.own_limit)
 
     def _failure_to_start(self, child: _Child) -> AttemptEnd:
         """Hand the task back at no cost, because the fault is the worker's."""

@@ -16,6 +16,15 @@ from microos.task._record import TIME_MAX
 ID_BYTES = 12
 
 
+class GeneratedId(str):
+    """An ID that a library has generated, which is remembered like one of our own.
+
+    A busy Celery application would otherwise make us forget the IDs that users have chosen.
+    """
+
+    __slots__ = ()
+
+
 def new_id(kernel: Kernel) -> str:
     """Return a random ID for a task or a delayed event."""
     return kernel.runtime.entropy(ID_BYTES).hex()

@@ -73,7 +73,7 @@ from microos.task._record import (
 )
 from microos.task._results import TaskResults
 from microos.task._store import TaskStore
-from microos.task._submission import due_time, expiry_time, new_id, quota_error
+from microos.task._submission import GeneratedId, due_time, expiry_time, new_id, quota_error
 from microos.task._summary import TasksChangedInBulk
 
 P = ParamSpec("P")
@@ -670,11 +670,11 @@ def _template(
 
     caller = actor.get()
     return EnqueueTask(
-        id=id,
+        id=str(id),
         name=contract.name,
         arguments=b"",
         due=due if is_delayed else None,
-        has_own_id=bool(id),
+        has_own_id=bool(id) and not isinstance(id, GeneratedId),
         priority=priority,
         expires=expiry,
         after=dependencies,

@@ -540,6 +540,9 @@ class _ProgressReporter:
             self._kernel.tasks.spawn(partial(report_overdue, self._assignment))
         self._send_soon()
 
+    def on_time_limit(self, seconds: float) -> None:
+        pass  # A thread can't be stopped.
+
     def on_return(self) -> None:
         pass
 

@@ -140,6 +140,8 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
         elif self._is_serving:
             settings = configured
             services = self._services_to_serve()
+            if bridge := _project.celery_bridge():
+                settings = bridge.with_worker_settings("", settings)
         else:
             settings = self._settings_for_command(configured)
             services = []
@@ -180,7 +182,10 @@ def all_services() -> list[Service]:
         from microos.integrations.django._task_backend import queue_service  # It needs an extra.
 
         project_service = queue_service()
-    return [project_service, *_project.declared_services()]
+    services = [project_service, *_project.declared_services()]
+    if bridge := _project.celery_bridge():
+        services += bridge.celery_services("", _project.project_options().settings)
+    return services
 
 
 def _block(

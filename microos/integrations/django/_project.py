@@ -120,8 +120,23 @@ def import_project() -> list[str]:
                 problems.append(f"cannot import {app.name}.{name}: {error}")
     if _project_package():
         import_module(django_settings.ROOT_URLCONF)
+    if bridge := celery_bridge():
+        bridge.load_app("")
     startup_modules.update(sys.modules)
     return problems
+
+
+def celery_bridge() -> Any:
+    """Return the bridge's `_services` module if the project's Celery application uses microos."""
+    if "celery" not in sys.modules:
+        return None
+    from microos.integrations.celery import _cluster
+
+    if not _cluster.bridged_apps():
+        return None
+    from microos.integrations.celery import _services
+
+    return _services
 
 
 def declared_services() -> list[Service]:

@@ -1,0 +1,33 @@
+"""Runs an unchanged Celery application on microos, without a broker, `celery worker` or beat.
+
+    broker_url = result_backend = "microos://"
+
+`microos run tasks:app` then takes the place of `celery -A tasks worker --beat`. With the Django
+app, the web server or `manage.py microos_worker` does.
+
+    task.delay() ──▶ kombu transport ──▶ microos task ──▶ child process ──▶ Celery's tracer
+    beat_schedule ─▶ microos cron                                            └─▶ backend ──▶ buckets
+
+Celery's own code sends the signals, retries, and continues chains. We supply what its broker and
+its worker's main process would.
+
+| Module | What it does |
+|---|---|
+| `_registration.py` | Makes kombu know the URL |
+| `_transport.py` | Turns a message into a task, whose function `_routing.py` names |
+| `_control.py` | Answers `revoke` and `ping` |
+| `_services.py` | Declares those functions in a worker, and `_beat.py` the schedules |
+| `_execution.py` | Runs a message in a child, or reports how the previous child has ended |
+| `_backend.py` | Stores results, and counts the parts of chords |
+"""
+
+from typing import TYPE_CHECKING
+
+from microos._base.exports import export_lazily
+
+if TYPE_CHECKING:
+    from microos.integrations.celery._services import celery_services
+
+__all__ = ["celery_services"]
+
+export_lazily(globals())

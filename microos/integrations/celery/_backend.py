@@ -1,0 +1,203 @@
+"""Celery's result backend, on the buckets `celery.results` and `celery.chords`.
+
+A chord's body must start once, after all parts of its header have finished. Counting the parts
+isn't enough, because a part that runs twice would start the body early. So the counter only hands
+out numbered slots:
+
+    GROUP          its size, and who is starting its body
+    GROUP/slots    the number of slots that have been handed out
+    GROUP/1 ...    a part's task ID, position and outcome
+
+A part takes a slot, fills it, and *then* reads the counter again. Of any parts that finish at the
+same time, the last to read therefore sees all the others. Once there are enough slots, it reads
+them, and counts the distinct task IDs. A repeated part only wastes a slot, and so does one that
+dies before it has filled its own, so every step is safe to repeat.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from math import inf
+from typing import Any
+from uuid import uuid4
+
+import msgspec
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.exceptions import ChordError
+from celery.exceptions import TimeoutError as ResultTimeout
+from celery.result import ResultSet, allow_join_result
+from kombu.utils.encoding import ensure_bytes
+
+from microos.integrations.celery._cluster import (
+    RETENTION,
+    URL,
+    logger,
+    require_plain_url,
+    with_node,
+)
+from microos.task._current import running_attempt
+
+POLL_INTERVAL = 0.005
+"""The first pause of a caller that waits for a result. Later ones are a tenth of its wait."""
+
+
+class _Chord(msgspec.Struct):
+    size: int | None = None
+    """The number of parts, which Celery only knows just before it sends the last one."""
+    added: frozenset[str] = frozenset()
+    """The IDs of the further parts that tasks have added with `add_to_chord`."""
+    starter: str = ""
+    """The microos task that is starting the body. If it dies, its next attempt does."""
+
+
+class _Part(msgspec.Struct):
+    id: str
+    position: float
+    outcome: bytes
+    """The state and the result, in the application's serializer."""
+
+
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]
+    supports_autoexpire = True
+    supports_native_join = True
+    supports_result_compression = True
+
+    def __init__(self, *arguments: Any, url: str | None = None, **options: Any) -> None:
+        require_plain_url("result_backend", url or URL)
+        super().__init__(*arguments, url=url, **options)
+
+    # Results.
+
+    def _results(self, node: Any) -> Any:
+        return node.kv.bucket("celery.results", bytes, ttl=self.expires or None)
+
+    def get(self, key: bytes) -> Any:
+        return with_node(lambda node: self._results(node).get(key))
+
+    def mget(self, keys: list[bytes]) -> Any:
+        return with_node(lambda node: self._results(node).get_many(keys))
+
+    def set(self, key: bytes, value: str | bytes) -> None:
+        with_node(lambda node: self._results(node).put(key, ensure_bytes(value)))
+
+    def delete(self, key: bytes) -> None:
+        with_node(lambda node: self._results(node).delete(key))
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        interval: float = 0.5,
+        on_message: Callable[[Any], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        callback: Callable[..., object] | None = None,
+        propagate: bool = True,
+        **_: Any,
+    ) -> Any:
+        """Wait for a result. Celery's own loop would add half a second to a quick task."""
+        started = time.monotonic()
+        previous = {"status": states.PENDING, "result": None}
+        while True:
+            meta = self.get_task_meta(result.id)
+            if on_message is not None and meta != previous:
+                on_message(meta)
+            previous = meta
+            if meta["status"] in states.READY_STATES:
+                return result.maybe_throw(propagate=propagate, callback=callback)
+            if on_interval is not None:
+                on_interval()
+            waited = time.monotonic() - started
+            time_left = inf if timeout is None else timeout - waited
+            if time_left <= 0:
+                raise ResultTimeout(f"the task {result.id} hasn't finished after {timeout:g} s")
+            time.sleep(min(max(POLL_INTERVAL, waited / 10), interval, time_left))
+
+    def iter_native(self, result: Any, interval: float = 0.5, **options: Any) -> Iterator[Any]:
+        results: Iterator[Any] = super().iter_native(result, interval=interval / 10, **options)
+        return results
+
+    # Chords.
+
+    def _chords(self, node: Any, kind: type) -> Any:
+        return node.kv.bucket("celery.chords", kind, ttl=max(RETENTION, self.expires or 0))
+
+    def _change_chord(self, group: str, change: Callable[[_Chord], _Chord]) -> _Chord:
+        chord: _Chord = with_node(
+            lambda node: self._chords(node, _Chord).update(group, change, initial=_Chord())
+        )
+        return chord
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
+        """Store a header that has groups within it, because its body gets lists within a list."""
+        _, results = header_result_args
+        is_generated = type(results) not in (list, tuple)  # Looking at it would run the generator.
+        if not is_generated and any(isinstance(each, ResultSet) for each in results):
+            self.app.GroupResult(*header_result_args).save(backend=self)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._change_chord(group_id, lambda chord: _Chord(chord_size, chord.added))
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._change_chord(chord_id, lambda chord: _Chord(chord.size, chord.added | {result.id}))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        """Record a part's outcome, and start the body if that was the last one."""
+        group = request.group
+        if not (group and request.id):
+            return
+        outcome = ensure_bytes(self.encode([state, self.encode_result(result, state)]))
+        position = inf if request.group_index is None else request.group_index
+        part = _Part(str(request.id), position, outcome)
+        counter = f"{group}/slots"
+        slot = with_node(lambda node: self._chords(node, int).incr(counter))
+        with_node(lambda node: self._chords(node, _Part).put(f"{group}/{slot}", part))
+
+        chord = with_node(lambda node: self._chords(node, _Chord).get(group))
+        if chord is None or chord.size is None:
+            return  # Either the last part hasn't been sent yet, or the chord is over.
+        size = chord.size + len(chord.added)
+        slots = with_node(lambda node: self._chords(node, int).get(counter)) or 0
+        if slots < size:
+            return
+        keys = [f"{group}/{number}" for number in range(1, slots + 1)]
+        filled = with_node(lambda node: self._chords(node, _Part).get_many(keys))
+        parts = {filled[key].id: filled[key] for key in keys if key in filled}
+        if len(parts) < size:
+            return
+
+        # Several parts may get this far. If the chord is over by now, it has no size.
+        attempt = running_attempt.get()
+        us = uuid4().hex if attempt is None else attempt.task.id
+        chord = self._change_chord(group, lambda it: _Chord(it.size, it.added, it.starter or us))
+        if chord.size is None:
+            with_node(lambda node: self._chords(node, _Chord).delete(group))
+        elif chord.starter == us:
+            self._start_body(request, sorted(parts.values(), key=lambda each: each.position))
+            with_node(lambda node: self._chords(node, _Chord).delete(group))
+            with_node(lambda node: self._chords(node, _Part).delete_many([counter, *keys]))
+
+    def _start_body(self, request: Any, parts: list[_Part]) -> None:
+        """Send the body with the parts' results, or fail it and call its error callbacks."""
+        body = self.app.signature(request.chord)
+        try:
+            results = [self._result_of(part) for part in parts]
+            if (header := self.restore_group(request.group, cache=False)) is not None:
+                with allow_join_result():
+                    results = header.join_native(timeout=self.app.conf.result_chord_join_timeout)
+            body.delay(results)
+        except Exception as error:
+            logger.error("the chord %s has failed: %s", request.group, error)
+            failure = error
+            if not isinstance(error, ChordError):
+                failure = ChordError(f"Callback error: {error!r}")
+                failure.__cause__ = error
+            self.chord_error_from_stack(body, failure)
+
+    def _result_of(self, part: _Part) -> Any:
+        state, result = self.decode(part.outcome)
+        if state not in states.PROPAGATE_STATES:
+            return result
+        error = self.exception_to_python(result)
+        raise ChordError(f"Dependency {part.id} raised {error!r}") from error

@@ -1,0 +1,82 @@
+"""How the parts of the bridge find the Celery application, and reach the cluster."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from celery import _state
+
+from microos import blocking
+from microos._base.backoff import Backoff
+from microos._base.internals import read_internal
+from microos.errors import SettingsError, UnavailableError, UncertainError
+from microos.integrations._buckets import run_with_node
+from microos.integrations._frameworks import default_to
+from microos.settings import Settings
+from microos.task._current import running_attempt
+
+T = TypeVar("T")
+
+URL = "microos://"
+
+RETENTION = 30 * 86400.0
+"""Seconds for which we keep a revocation, and the parts of a chord that hasn't finished."""
+
+RETRY_BACKOFF = Backoff(0.1, 5.0)
+
+logger = logging.getLogger("microos.celery")
+
+
+def is_our_url(url: object) -> bool:
+    return isinstance(url, str) and url.startswith(URL)
+
+
+def require_plain_url(setting: str, url: str) -> None:
+    """Reject an address in the URL. Ignoring it would quietly use another cluster."""
+    if url.rstrip("/") not in ("microos:", "microos://localhost"):  # kombu adds the host.
+        problem = f'{setting}: expected exactly "{URL}"'
+        raise SettingsError([f"{problem}; name the cluster with MICROOS_SEEDS or MICROOS_DATA_DIR"])
+
+
+def bridged_apps() -> list[Any]:
+    """Return this process's Celery applications whose broker is microos."""
+    effect = "no Celery application can be found"
+    active = read_internal(_state, "_get_active_apps", tuple, project="Celery", effect=effect)
+    apps = [app for app in list(active()) if is_our_url(app.conf.broker_write_url)]
+    # Celery creates an application named "default" for a thread that asks for the current one.
+    # It reads CELERY_BROKER_URL too, but has neither the real one's settings nor its tasks.
+    return [app for app in apps if app.main != "default"] or apps
+
+
+def _node_for_sender() -> Any:
+    """Return a node for a process that has none, and that mustn't form a cluster of its own."""
+    settings = Settings.load()
+    if settings.seeds or settings.data_dir is None:
+        return blocking.lazy(client=True)
+    # Like a broker, the agent accepts tasks while the workers are stopped.
+    return blocking.lazy(settings=settings.replace(agent=True))
+
+
+def with_node(operation: Callable[[Any], T]) -> T:
+    """Call `operation` with the node. In a task, repeat it for as long as the cluster is away.
+
+    Celery stores a task's result, and sends the next task of its chain, after the function has had
+    its effect. An error at that point would fail a task that has succeeded, or leave a chord
+    waiting forever. The operation must therefore be safe to repeat.
+    """
+    default_to(_node_for_sender)
+    failures = 0
+    while True:
+        try:
+            return run_with_node(operation)
+        except (UnavailableError, UncertainError) as error:
+            attempt = running_attempt.get()
+            if attempt is None or attempt.has_ended:
+                raise
+            if failures == 0:
+                logger.warning("the task %s waits for the cluster: %s", attempt.task.id, error)
+        time.sleep(RETRY_BACKOFF.delay(failures))
+        failures += 1

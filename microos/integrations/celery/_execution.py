@@ -1,0 +1,340 @@
+"""Runs a message in a task's child process, in the role of Celery's worker and its pool.
+
+Celery's worker watches its children. When one dies, or exceeds its time limit, the worker stores
+the failure, and calls the task's error callbacks. Our worker has no Celery code, but it can retry.
+So we let it, and the next attempt, which is told how the earlier ones ended, reports the failure
+*instead of* running the task. That costs a healthy task nothing.
+
+| The previous attempt | This one |
+|---|---|
+| Exceeded its time limit | Reports `TimeLimitExceeded` |
+| Lost its child | Reports `WorkerLostError`, unless the task asks to be run again |
+| Was interrupted by a shutdown, or lost its worker | Runs the task again |
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import signal
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from math import inf
+from time import monotonic
+from types import SimpleNamespace
+from typing import Any, NoReturn
+
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery import _state, signals, states
+from celery.app.trace import setup_worker_optimizations, trace_task_ret
+from celery.exceptions import (
+    Ignore,
+    MaxRetriesExceededError,
+    Reject,
+    Retry,
+    SoftTimeLimitExceeded,
+    TaskRevokedError,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
+from celery.utils.nodenames import default_nodename
+from celery.worker import state as worker_state
+from kombu.message import Message
+from kombu.serialization import prepare_accept_content
+from kombu.utils import json
+from kombu.utils.imports import symbol_by_name
+
+from microos._base.internals import read_internal
+from microos._endpoints.remote import remote
+from microos._kernel.execution.current_node import lazy_substitutes
+from microos.errors import RejectedError
+from microos.integrations.celery._cluster import with_node
+from microos.integrations.celery._control import revocation_of
+from microos.task._current import RunningAttempt, running_attempt
+from microos.task._function import TaskOptions
+from microos.task._main_thread import flush_output
+
+RUNS_MAX = 5
+"""How many times a task may lose its child, or be interrupted, before we give up on it.
+
+Celery has no limit, so a task that always runs out of memory keeps a worker busy forever.
+"""
+
+RETRY_OPTIONS = TaskOptions(
+    retry_on=TimeoutError,  # The task's own exceptions are wrapped, so this is only the time limit.
+    attempts=2,
+    backoff=0,
+    # The attempts beyond `RUNS_MAX` are for the report, which can be interrupted too.
+    max_crashes=RUNS_MAX + 3,
+    max_interruptions=RUNS_MAX + 3,
+)
+
+SOFT_LIMIT_SIGNAL = signal.SIGVTALRM
+"""Celery uses SIGUSR1, but that is sent to all processes of a server to reopen their logs."""
+
+
+class TaskFailed(RejectedError):
+    """Celery has recorded a task's failure, so microos must not run it again.
+
+    Another exception would be retried if it were raised while the worker is stopping.
+    """
+
+    __module__ = "celery"  # A task is only rejected by errors that aren't microos's own.
+
+
+class ExpectedFailure(TaskFailed):
+    """The task was revoked, or has raised something in its `throws`. That needs no alarm."""
+
+    __module__ = "celery"
+
+
+def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
+    """Run a task, and return its state in Celery's terms, or raise `TaskFailed`."""
+    attempt = running_attempt.get()
+    assert attempt is not None
+    _initialize_process(app)
+    try:
+        delivery = _Delivery(app, task, attempt, json.loads(envelope), body)
+    except Exception as error:
+        # The serializer isn't accepted, or fails. Whoever waits for the result should be told.
+        task.backend.mark_as_failure(json.loads(envelope)["headers"]["id"], error)
+        _fail(task, error)
+    try:
+        return delivery.handle()
+    finally:
+        worker_state.task_ready(delivery.request)
+
+
+class _Delivery:
+    """One attempt at a message. To Celery's `Request`, it is the pool too."""
+
+    def __init__(
+        self, app: Any, task: Any, attempt: RunningAttempt, envelope: Any, body: bytes
+    ) -> None:
+        self._app = app
+        self._task = task
+        self._attempt = attempt
+        self._error: BaseException | None = None
+        """What the task has raised."""
+        self._wants_requeue = False
+
+        properties = envelope["properties"]
+        message = Message(
+            body,
+            content_type=envelope["content-type"],
+            content_encoding=envelope["content-encoding"],
+            headers=envelope["headers"],
+            properties=properties,
+            delivery_info=properties["delivery_info"] | {"redelivered": attempt.task.attempt > 1},
+            accept=prepare_accept_content(app.conf.accept_content),
+        )
+        self.request = symbol_by_name(task.Request)(
+            message,
+            app=app,
+            task=task,
+            hostname=default_nodename(None),
+            on_reject=self._on_reject,
+            body=message.payload,
+            decoded=True,
+        )
+
+    def _on_reject(self, logger: object, errors: object, requeue: bool) -> None:
+        self._wants_requeue = requeue
+
+    def handle(self) -> str:
+        request = self.request
+        assignment = self._attempt.assignment
+        crashes = assignment.setbacks - assignment.failures
+
+        terminate = revocation_of(request.id)
+        if terminate and assignment.attempt > 1:  # `_control.py` has stopped the previous attempt.
+            request.on_accepted(os.getpid(), 0.0)
+            request.terminate(self)
+            _fail(self._task, TaskRevokedError("terminated"))
+        if terminate is not None:
+            worker_state.revoked.add(request.id)
+
+        if assignment.failures:
+            self._report_time_limit()
+        if max(crashes, assignment.interruptions) >= RUNS_MAX:
+            problem = f"the task was stopped {RUNS_MAX} times; the last time, {self._last_error()}"
+            self._report_loss(MaxRetriesExceededError(problem))
+        elif crashes:
+            if state := self._report_loss(WorkerLostError(self._last_error())):
+                return state
+
+        if request.revoked():
+            _fail(self._task, TaskRevokedError("expired" if terminate is None else "revoked"))
+        signals.task_received.send(sender=None, request=request)
+        self._wants_requeue = False
+        request.acknowledged = False
+        request.execute_using_pool(self)
+
+        error = self._error
+        if error is None:
+            return str(states.SUCCESS)
+        if isinstance(error, Retry | Ignore):
+            return str(states.RETRY if isinstance(error, Retry) else states.IGNORED)
+        if isinstance(error, Reject) and self._wants_requeue:
+            self._task.signature_from_request(self._context()).apply_async()
+            return str(states.REJECTED)
+        _fail(self._task, error)
+
+    # Reporting how the previous attempt has ended.
+
+    def _last_error(self) -> str:
+        id = self._attempt.assignment.id
+        function = remote(self._attempt.assignment.name, returns=Any)
+        return str(with_node(lambda node: node.tasks.get(id, function).status().error))
+
+    def _context(self) -> Any:
+        effect = "a rejected task or a chord may be lost"
+        return read_internal(self.request, "_context", None, project="Celery", effect=effect)
+
+    def _report_time_limit(self) -> NoReturn:
+        limit = self.request.time_limits[0] or self._task.time_limit
+        self.request.on_timeout(soft=False, timeout=limit)
+        _fail(self._task, TimeLimitExceeded(limit))
+
+    def _report_loss(self, error: Exception) -> str | None:
+        """Let Celery decide. Return None to run the task again, or its state if it didn't fail."""
+        request = self.request
+        backend = self._task.backend
+        if not self._task.acks_late:
+            request.acknowledge()
+        try:
+            raise error
+        except Exception:
+            request.on_failure(ExceptionInfo())
+        if self._wants_requeue:
+            return None
+
+        has_state = self._app.conf.result_backend and not request.ignore_result
+        meta = backend.get_task_meta(request.id) if has_state else {"status": states.FAILURE}
+        if meta["status"] == states.SUCCESS and request.chord:
+            # The child has died just after it stored its result, perhaps before it told its chord.
+            backend.on_chord_part_return(self._context(), states.SUCCESS, meta["result"])
+        if meta["status"] in (states.SUCCESS, states.RETRY):  # The latter: `retry_on_worker_lost`.
+            return str(meta["status"])
+        _fail(self._task, error)
+
+    # What `Request` needs of a pool.
+
+    def terminate_job(self, pid: int, signal: int) -> None:
+        pass  # It has been stopped already.
+
+    def apply_async(
+        self,
+        target: object,
+        args: tuple[Any, ...],
+        accept_callback: Callable[..., object],
+        timeout_callback: Callable[..., object],
+        callback: Callable[..., object],
+        soft_timeout: float | None,
+        timeout: float | None,
+        **_: Any,
+    ) -> None:
+        """Run the task right here, within its time limits."""
+        accept_callback(os.getpid(), monotonic())
+        if timeout:
+            self._attempt.limit_time(timeout)
+        if not _is_child():  # A thread can't be interrupted.
+            outcome = trace_task_ret(*args, app=self._app)
+        else:
+            with _soft_limit(soft_timeout, timeout_callback), _exiting_like_a_child():
+                outcome = trace_task_ret(*args, app=self._app)
+        if timeout:
+            self._attempt.limit_time(inf)
+
+        has_failed, info, _runtime = outcome
+        if has_failed:
+            error = info.exception
+            self._error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+        callback(outcome)
+
+
+def _fail(task: Any, error: BaseException) -> NoReturn:
+    is_expected = isinstance(error, (TaskRevokedError, *(task.throws or ())))
+    kind = ExpectedFailure if is_expected else TaskFailed
+    raise kind(f"{type(error).__name__}: {error}", reason="failed") from error
+
+
+def _is_child() -> bool:
+    """Return whether the task has a process to itself, which isn't so in a test, for example."""
+    return bool(lazy_substitutes) and threading.current_thread() is threading.main_thread()
+
+
+@contextmanager
+def _soft_limit(seconds: float | None, on_timeout: Callable[..., object]) -> Iterator[None]:
+    """Raise `SoftTimeLimitExceeded` in the block, even while it sleeps or waits for a socket."""
+    if not seconds:
+        yield
+        return
+    main_thread = threading.get_ident()
+
+    def interrupt(*_: object) -> None:
+        on_timeout(True, seconds)
+        raise SoftTimeLimitExceeded
+
+    signal.signal(SOFT_LIMIT_SIGNAL, interrupt)
+    timer = threading.Timer(seconds, signal.pthread_kill, (main_thread, SOFT_LIMIT_SIGNAL))
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        signal.signal(SOFT_LIMIT_SIGNAL, lambda *_: None)  # The timer may be firing right now.
+        timer.cancel()
+        timer.join()
+
+
+@contextmanager
+def _exiting_like_a_child() -> Iterator[None]:
+    """End the process if a task calls `sys.exit`, so that it counts as lost, as it does in Celery.
+
+    The worker uses the same exception to stop a task, and knows when it has done so.
+    """
+    try:
+        yield
+    except BaseException as error:
+        if not isinstance(error, SystemExit):
+            traceback.print_exc()  # Celery's tracer only lets through the likes of `MemoryError`.
+        flush_output()
+        code = getattr(error, "code", None)
+        os._exit(code if isinstance(code, int) else 1)
+
+
+@cache
+def _initialize_process(app: Any) -> None:
+    """Prepare this process as Celery would a worker and then its child, with their signals."""
+    if not _is_child():
+        return  # The process has other work too, so we leave it as it is.
+    name = default_nodename(None)
+    worker = SimpleNamespace(app=app, hostname=name, pool_cls="prefork", is_microos=True)
+    signals.celeryd_init.send(sender=name, instance=worker, conf=app.conf, options={})
+    setup_worker_optimizations(app, name)
+
+    # Unlike Celery, we never replace the application's handlers or redirect its output.
+    root = logging.getLogger()
+    options = {"loglevel": root.level, "logfile": None, "colorize": False}
+    log_format = app.conf.worker_log_format
+    if not signals.setup_logging.send(sender=None, format=log_format, **options):
+        signals.after_setup_logger.send(sender=None, logger=root, format=log_format, **options)
+        signals.after_setup_task_logger.send(
+            sender=None,
+            logger=logging.getLogger("celery.task"),
+            format=app.conf.worker_task_log_format,
+            **options,
+        )
+
+    signals.worker_init.send(sender=worker)
+    # A task that waits for another would hold its child, and might wait forever for a free one.
+    effect = "a task may wait for another's result"
+    read_internal(_state, "_set_task_join_will_block", bool, project="Celery", effect=effect)(True)
+    app.loader.init_worker_process()
+    signals.worker_process_init.send(sender=None)
+    atexit.register(signals.worker_process_shutdown.send, sender=None, pid=os.getpid(), exitcode=0)

@@ -1,0 +1,50 @@
+"""Which microos function runs a Celery task that has been sent to a queue.
+
+    shop.tasks.ship in the queue "celery"  ─▶  celery.shop.tasks.ship
+    shop.tasks.ship in the queue "bulk"    ─▶  celery.shop.tasks.ship@bulk
+
+Each task is a function of its own, so that it has its own name in the console, and its own rate
+limit. Everything before the last dot is a service's name, so each module of tasks is a service.
+
+The name depends on nothing but the message, because a sender needn't share the worker's settings.
+Any task can be sent to any queue, so a worker declares every combination of the two.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+SERVICE = "celery"
+
+DEFAULT_QUEUE = "celery"
+
+
+def function_name(task: str, queue: str) -> str:
+    name = f"{SERVICE}.{task.removeprefix('celery.')}"  # Celery's built-in tasks have this prefix.
+    return name if queue == DEFAULT_QUEUE else f"{name}@{as_word(queue)}"
+
+
+def as_word(text: str) -> str:
+    """Replace the characters that a function's name can't contain."""
+    return re.sub(r"[.*]", "_", text)
+
+
+def configured_queues(app: Any) -> set[str]:
+    """Return the queues that an application's settings and tasks name."""
+    conf = app.conf
+    options = [entry.get("options") or {} for entry in conf.beat_schedule.values()]
+    options += [{"queue": getattr(task, "queue", None)} for task in app.tasks.values()]
+    # A router may be a function, so ask for each task's route instead of reading the settings.
+    for name, task in app.tasks.items():
+        try:
+            options.append(app.amqp.router.route({}, name, (), {}, task))
+        except Exception:  # noqa: S112 - It needs real arguments. The sender warns of its queues.
+            continue
+    if isinstance(conf.task_routes, Mapping):  # These may be for tasks that are sent by name.
+        options += [each for each in conf.task_routes.values() if isinstance(each, Mapping)]
+
+    queues = [conf.task_default_queue, *(conf.task_queues or ())]
+    queues += [each.get("queue") for each in options]
+    return {getattr(queue, "name", queue) for queue in queues if queue}

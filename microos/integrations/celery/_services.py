@@ -1,0 +1,193 @@
+"""Declares a Celery application's tasks and schedules as the services of a worker."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from math import inf
+from typing import Any
+
+from celery import signals
+from celery.app.utils import find_app
+from celery.utils.nodenames import default_nodename
+from celery.utils.time import rate
+
+from microos._base.internals import read_internal
+from microos._endpoints.remote import DECLARATION
+from microos.errors import SettingsError
+from microos.integrations.celery import _execution
+from microos.integrations.celery._beat import declare_schedules
+from microos.integrations.celery._cluster import URL, bridged_apps, is_our_url, logger
+from microos.integrations.celery._routing import SERVICE, configured_queues, function_name
+from microos.service._service import Service
+from microos.settings import Settings, TaskSettings
+
+UNSENT_SIGNALS = (
+    *("celeryd_after_setup", "worker_before_create_process", "worker_ready", "heartbeat_sent"),
+    *("worker_shutting_down", "worker_shutdown", "task_unknown", "task_rejected"),
+    *("beat_init", "beat_embedded_init"),
+)
+"""The signals of processes that don't exist here: the worker's main process, and beat."""
+
+
+def celery_services(app: str, settings: Settings | None = None) -> list[Service]:
+    """Return the services that run a Celery application's tasks and its `beat_schedule`.
+
+    `microos run` and the Django app call this for you. To let another program be the worker, such
+    as a FastAPI application or a test, open its node with these services. Call this once all tasks
+    are registered, or listed in Celery's `imports`.
+
+    Args:
+        app: Where the application is, as for `celery -A`, such as `"shop.celery:app"`.
+        settings: The settings with which you open the node. Defaults to `Settings.load()`.
+
+    Raises:
+        SettingsError: If the application's broker isn't `microos://`, or it has a schedule that
+            cron can't express.
+
+    Example:
+        >>> from microos.integrations.celery import celery_services
+        >>> def work() -> None:
+        ...     with microos.blocking.open(*celery_services("tasks:app")) as node:
+        ...         node.wait_left()
+    """
+    settings = Settings.load() if settings is None else settings
+    celery = load_app(app)
+    if not is_our_url(celery.conf.broker_write_url):
+        raise SettingsError([f'{app}: its tasks go to another broker; set broker_url to "{URL}"'])
+    celery.connection_for_write().transport  # noqa: B018 - This checks the rest of the URL.
+    _check_expectations(celery)
+
+    # As with `celery worker -Q`, a worker can ask for a queue that no setting mentions.
+    only = settings.task.only
+    queues = configured_queues(celery)
+    queues |= {name for name in only if name not in celery.tasks and not name.startswith("celery.")}
+
+    services = {name: Service(name) for name in (SERVICE, f"{SERVICE}.beat")}
+    services[SERVICE].rpc(idempotent=True)(_new_ping())
+    for name, task in sorted(celery.tasks.items()):
+        for queue in sorted(queues):
+            _declare(services, app, task.__module__, name, queue)
+    declare_schedules(services[f"{SERVICE}.beat"], celery, only and queues & set(only))
+    return [service for service in services.values() if service._endpoints]
+
+
+def with_worker_settings(app: str, settings: Settings) -> Settings:
+    """Apply Celery's settings for its pool, unless their counterparts have been set."""
+    conf = load_app(app).conf
+    kibibytes = conf.worker_max_memory_per_child
+    wanted = {
+        "processes": conf.worker_concurrency if str(conf.worker_concurrency).isdigit() else None,
+        "max_tasks_per_child": conf.worker_max_tasks_per_child,
+        "max_memory_per_child": kibibytes and int(kibibytes) * 1024,
+    }
+    defaults = TaskSettings()
+    changes = {
+        name: int(value)
+        for name, value in wanted.items()
+        if value and getattr(settings.task, name) == getattr(defaults, name)
+    }
+    return settings.replace(task=changes) if changes else settings
+
+
+def load_app(target: str) -> Any:
+    """Return an application, with its tasks imported as a worker would.
+
+    Args:
+        target: As for `celery -A`, or empty for the one that a Django project has imported.
+    """
+    if target:
+        app = find_app(target)
+    else:
+        app, *others = bridged_apps()
+        if others:
+            names = ", ".join(sorted(str(each.main) for each in (app, *others)))
+            remedy = "serve each with `microos run MODULE:APP` instead"
+            raise SettingsError([f"several Celery applications use {URL} ({names}); {remedy}"])
+
+    django = sys.modules.get("django.apps")
+    if django is not None and django.apps.ready:
+        # Celery would set Django up again, which resets its logging, and run the system checks,
+        # from one of which we may have been called.
+        for fixup in read_internal(app, "_fixups", (), project="Celery", effect="startup is slow"):
+            for sender in (app, None):
+                signals.import_modules.disconnect(getattr(fixup, "on_import_modules", id), sender)
+    app.loader.init_worker()
+    app.finalize()
+    return app
+
+
+def _check_expectations(app: Any) -> None:
+    """Name what the application relies on, but only Celery's own worker would do."""
+    ignored = [
+        f"the receivers of {name}"
+        for name in UNSENT_SIGNALS
+        if _has_own_receivers(getattr(signals, name, None))
+    ]
+    if any(app.steps.values()):
+        ignored.append("bootsteps")
+    if app.conf.worker_pool not in ("prefork", "processes"):
+        ignored.append("worker_pool")
+    if ignored:
+        logger.warning("there is no Celery worker, so %s have no effect", ", ".join(ignored))
+
+    if app.conf.task_protocol != 2:
+        raise SettingsError([f"task_protocol: {URL} only supports version 2; remove this setting"])
+
+
+def _has_own_receivers(signal: Any) -> bool:
+    """Return whether a signal has receivers other than those of Celery and the bridge."""
+    references = [reference for _, reference in getattr(signal, "receivers", ())]
+    receivers = [each() if hasattr(each, "__callback__") else each for each in references]
+    modules = [getattr(each, "__module__", None) or "" for each in receivers if each is not None]
+    return any(not module.startswith(("celery.", "microos.")) for module in modules)
+
+
+def _new_ping() -> Callable[[], str]:
+    def ping() -> str:
+        return str(default_nodename(None))
+
+    return ping
+
+
+def _declare(services: dict[str, Service], target: str, module: str, name: str, queue: str) -> None:
+    """Declare the function for one task in one queue, and add its service if that is new."""
+    app = find_app(target) if target else bridged_apps()[0]
+    task = app.tasks[name]
+
+    def run(envelope: str, body: bytes) -> Any:
+        return _execution.run_message(app, task, envelope, body)
+
+    key = json.dumps([target, module, name, queue]).encode().hex()
+    run.__qualname__ = f"functions.{key}"
+    setattr(functions, key, run)
+
+    service, _, function = function_name(name, queue).rpartition(".")
+    if service not in services:
+        services[service] = Service(service)
+    has_rate = task.rate_limit and not app.conf.worker_disable_rate_limits
+    declare = services[service].task(
+        name=function,
+        raises=[_execution.ExpectedFailure],
+        rate=(has_rate and rate(task.rate_limit)) or None,
+        timeout=inf,  # Each message can have a time limit of its own, so its attempt sets it.
+        **_execution.RETRY_OPTIONS,
+    )
+    getattr(declare(run), DECLARATION).selectors.update((name, queue))
+
+
+class _Functions:
+    """Lets a child process import a function, whose name says how to create it."""
+
+    def __getattr__(self, key: str) -> Any:
+        if not key.startswith("_"):
+            target, module, name, queue = json.loads(bytes.fromhex(key))
+            if name not in load_app(target).tasks:
+                import_module(module)  # The worker has imported it, but Celery doesn't know of it.
+            _declare({}, target, module, name, queue)
+        return object.__getattribute__(self, key)
+
+
+functions = _Functions()

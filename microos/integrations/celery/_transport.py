@@ -1,0 +1,192 @@
+"""The kombu transport, which only sends: each of Celery's messages becomes a microos task."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import cache, partial
+from queue import Empty
+from traceback import walk_stack
+from typing import Any
+from uuid import uuid4
+
+from celery import signals
+from kombu.transport import virtual
+from kombu.utils import json
+from kombu.utils.encoding import ensure_bytes
+
+from microos._base import limits
+from microos._endpoints.remote import remote
+from microos.errors import (
+    ConflictError,
+    LimitError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.integrations.celery import _control
+from microos.integrations.celery._cluster import (
+    URL,
+    bridged_apps,
+    is_our_url,
+    logger,
+    require_plain_url,
+    with_node,
+)
+from microos.integrations.celery._routing import configured_queues, function_name
+from microos.task._submission import GeneratedId
+
+REDIS_PRIORITY_OPTIONS = ("priority_steps", "queue_order_strategy")
+"""Transport options that show an application to be written for Redis, where 0 is most urgent."""
+
+BEAT = "celery.apps.beat"
+
+NO_WORKER = (
+    f"`celery worker` and `celery beat` can't use {URL}, because microos runs the tasks and the "
+    "schedule itself; start `microos run MODULE:APP` instead or, with Django, your web server or "
+    "`manage.py microos_worker`"
+)
+
+
+class Channel(virtual.Channel):  # type: ignore[misc]
+    def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
+        properties = message["properties"]
+        properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        # When kombu repeats a call that has failed, the properties still have the first tag.
+        properties.setdefault("delivery_tag", uuid4().hex)
+
+        if exchange.endswith(".pidbox"):
+            _control.run_command(message)
+        elif "task" in message["headers"]:
+            options = self.connection.client.transport_options
+            priority = min(int(properties["priority"] or 0), limits.TASK_PRIORITY_MAX)
+            if any(name in options for name in REDIS_PRIORITY_OPTIONS):
+                priority = -priority
+            for queue in self._queues_for(exchange, routing_key):
+                _warn_if_unknown(queue)
+                send(message, queue, priority)
+        elif "hostname" not in message["headers"]:  # That is an event, which only Flower wants.
+            raise NotImplementedError(
+                f"{URL} only carries Celery's tasks, in `task_protocol` 2; send other messages "
+                "with `node.events`, or through another broker"
+            )
+
+    def _queues_for(self, exchange: str, routing_key: str) -> set[str]:
+        if not exchange:
+            return {routing_key}
+        # A broker would know the bindings that its workers have declared.
+        for app in bridged_apps():
+            for queue in list(app.amqp.queues.values()):
+                queue(self).declare()
+        kind = self.typeof(exchange)
+        if kind.type == "fanout":
+            raise NotImplementedError(
+                f"{URL} has no broadcast queues, such as {exchange!r}; use `node.publish` instead"
+            )
+        table = self.state.exchanges.get(exchange, {}).get("table", [])
+        if queues := set(kind.lookup(table, exchange, routing_key, None)):
+            return queues
+        raise ValueError(
+            f"no queue of the exchange {exchange!r} has the routing key {routing_key!r}, so the "
+            "task would be lost; add one to `task_queues`"
+        )
+
+    # Celery waits for the replies to a remote command by consuming a queue. Nothing else can be.
+
+    def basic_consume(self, queue: str, *arguments: Any, **keywords: Any) -> None:
+        if not queue.endswith(".pidbox"):
+            raise NotImplementedError(NO_WORKER)
+        super().basic_consume(queue, *arguments, **keywords)
+
+    def _get(self, queue: str, timeout: float | None = None) -> Any:
+        if not queue.endswith(".pidbox"):
+            raise NotImplementedError(NO_WORKER)
+        if reply := _control.take_reply():
+            return reply
+        raise Empty
+
+    def _purge(self, queue: str) -> int:
+        if not queue.endswith(".pidbox"):
+            raise NotImplementedError(f"{URL} can't purge a queue; use `microos task cancel`")
+        return 0
+
+    def _has_queue(self, queue: str, **_: Any) -> bool:
+        # This is the first step of asking for a queue's length, which would always be 0.
+        raise NotImplementedError(f"{URL} can't measure a queue; use `microos task list`")
+
+
+class Transport(virtual.Transport):  # type: ignore[misc]
+    Channel = Channel
+    driver_type = driver_name = "microos"
+    polling_interval = 0.05
+    connection_errors = (UnavailableError, UncertainError)
+    """kombu retries these as `task_publish_retry_policy` says, and raises `OperationalError`."""
+
+    @property
+    def default_connection_params(self) -> dict[str, Any]:
+        return {"hostname": ""}  # kombu would warn that it has fallen back to localhost.
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        # Beat would work, and every scheduled task would run twice. Its signal can come before
+        # this module has been loaded.
+        if any(frame.f_globals.get("__name__") == BEAT for frame, _ in walk_stack(None)):
+            sys.exit(NO_WORKER)
+        has_address = client.port or client.userid or client.virtual_host not in (None, "", "/")
+        require_plain_url("broker_url", "" if has_address else URL + (client.hostname or ""))
+        super().__init__(client, **options)
+
+
+def send(message: dict[str, Any], queue: str, priority: int) -> None:
+    """Enqueue a message, given in the form of kombu's virtual transports."""
+    headers = message["headers"]
+    body = ensure_bytes(message["body"])
+    envelope = json.dumps({key: value for key, value in message.items() if key != "body"})
+    if (size := len(body) + len(envelope.encode())) > limits.TASK_VALUE_MAX:
+        raise LimitError(
+            f"the message for {headers['task']} has {size} bytes, and the limit is 1 MiB; store "
+            "the data, and pass its key instead"
+        )
+    due = datetime.fromisoformat(headers["eta"]) if headers.get("eta") else None
+    if due is not None and due.tzinfo is None:
+        due = due.replace(tzinfo=UTC)
+    function = remote(function_name(headers["task"], queue), returns=Any)
+
+    # A task gets Celery's ID, so that `revoke` and `microos task show` can find it. But a retry or
+    # a replacement has the same ID as its predecessor, and Celery doesn't deduplicate. So if that
+    # ID belongs to another message, we add this one's tag.
+    def enqueue(node: Any, id: str) -> bool:
+        """Return whether this message is now stored under `id`."""
+        tasks = node.tasks.with_options(id=GeneratedId(id), at=due, priority=priority)
+        handle = tasks.enqueue(function, envelope, body)
+        # It may be our own earlier try, whose acknowledgment was lost.
+        return bool(handle.created or id != plain_id or _is_stored_in(handle, envelope))
+
+    plain_id = str(headers["id"])
+    with suppress(ConflictError):  # The ID belongs to another function.
+        if not headers.get("retries") and with_node(partial(enqueue, id=plain_id)):
+            return
+    with_node(partial(enqueue, id=f"{plain_id}:{message['properties']['delivery_tag'][:12]}"))
+
+
+def _is_stored_in(handle: Any, envelope: str) -> bool:
+    with suppress(RejectedError):  # The task is gone, or we may not read it.
+        return envelope in handle.details().arguments.values()
+    return False
+
+
+@cache  # Once is enough.
+def _warn_if_unknown(queue: str) -> None:
+    apps = bridged_apps()
+    if apps and not any(queue in configured_queues(app) for app in apps):
+        logger.warning(
+            "no setting names the queue %r, so its tasks wait for a worker that is started with "
+            "`--tasks %s`; add it to `task_queues` to let every worker run them",
+            *(queue, queue),
+        )
+
+
+@signals.worker_init.connect  # A worker loads its transport before it sends this.
+def _refuse_worker(sender: Any, **_: Any) -> None:
+    if is_our_url(sender.app.conf.broker_read_url) and not hasattr(sender, "is_microos"):
+        sys.exit(NO_WORKER)  # Celery would log any other exception, and carry on.
