@@ -20,8 +20,8 @@ from __future__ import annotations
 import pickle
 import signal
 import socket
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import partial
 from hashlib import sha256
@@ -30,6 +30,7 @@ from math import inf
 import trio
 
 from microos._base import platform
+from microos._base.callbacks import do_nothing
 from microos._base.clock import AwakeClock
 from microos._base.forks import close_in_children
 from microos._base.telemetry.durations import HANDLER_DURATIONS
@@ -58,6 +59,7 @@ from microos.task._child_messages import (
     ChildReturned,
     ChildSetup,
     ChildTelemetry,
+    ChildTimeLimit,
     frame,
     take_frame,
 )
@@ -270,6 +272,10 @@ class _Child:
 
         # The current attempt, and what the child has said about it.
         self.listener: AttemptListener | None = None
+        self._timeout_scope = trio.CancelScope()
+        self._cancel_timer: Callable[[], None] = do_nothing
+        self.own_limit: float | None = None
+        """The seconds with which the attempt has replaced its function's timeout, if it has."""
         self.has_returned = False
         """Whether the function has returned, although its result may not have arrived yet."""
         self.is_flushing = False
@@ -289,11 +295,27 @@ class _Child:
 
     async def start_attempt(self, assignment: Assignment, listener: AttemptListener) -> None:
         self.listener = listener
+        self.own_limit = None
         self.has_returned = False
         self.is_flushing = False
         self.finished = None
         await self._update_log_levels()
         await self._send(ChildAssignment(assignment, frozenset(task_modules)))
+
+    @contextmanager
+    def time_limit(self, seconds: float) -> Iterator[None]:
+        """Cancel the block after `seconds`, or after the limit that the attempt sets instead."""
+        with trio.CancelScope() as self._timeout_scope:
+            self._set_timer(seconds)
+            try:
+                yield
+            finally:
+                self._cancel_timer()
+
+    def _set_timer(self, seconds: float) -> None:
+        self._cancel_timer()
+        clock = AwakeClock(self._kernel.runtime.clock, self._kernel.starvation.seconds_suspended)
+        self._cancel_timer = clock.call_at(clock.now() + seconds, self._timeout_scope.cancel)
 
     async def _update_log_levels(self) -> None:
         """Pass on the cluster's overrides to a child that has no node to watch them with."""
@@ -427,6 +449,10 @@ class _Child:
             case ChildProgress(fraction, text, data):
                 if self.listener is not None:  # There is none before the first attempt.
                     self.listener.on_progress(fraction, text, data)
+            case ChildTimeLimit(seconds):
+                if not self._timeout_scope.cancel_called:
+                    self.own_limit = seconds
+                    self._set_timer(seconds)
             case ChildReturned():
                 self.has_returned = True
             case ChildFlushing():
@@ -503,14 +529,13 @@ class _ProcessAttempt:
         return await self._conclude(child, was_killed=True)
 
     async def _run_within_timeout(self, child: _Child) -> None:
-        clock = AwakeClock(self._clock, self._pool.kernel.starvation.seconds_suspended)
-        with clock.timeout_at(clock.now() + self._function.endpoint.options.timeout):
+        with child.time_limit(self._function.endpoint.options.timeout):
             await child.start_attempt(self._assignment, self._listener)
             await child.wait_finished()
         # The function itself has ended in time, so killing the child now would only lose its
         # outcome.
         if child.finished is None and (child.has_returned or child.is_flushing):
-            with clock.timeout_at(clock.now() + ENCODING_TIMEOUT):
+            with child.time_limit(ENCODING_TIMEOUT):
                 await child.wait_finished()
 
     async def _conclude(self, child: _Child, *, was_killed: bool) -> AttemptEnd:
@@ -534,7 +559,7 @@ class _ProcessAttempt:
             return AttemptEnd(AttemptOutcome("crashed", child.describe_exit()))
         if self._stop_reason:
             return AttemptEnd(AttemptOutcome("interrupted", self._stop_reason))
-        return timed_out(self._function, "killed")
+        return timed_out(self._function, "killed", child.own_limit)
 
     def _failure_to_start(self, child: _Child) -> AttemptEnd:
         """Hand the task back at no cost, because the fault is the worker's."""
