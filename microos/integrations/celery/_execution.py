@@ -27,6 +27,7 @@ from math import inf
 from time import monotonic, process_time
 from types import SimpleNamespace
 from typing import Any, NoReturn
+from uuid import uuid4
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import _state, signals, states
@@ -58,6 +59,7 @@ from microos.integrations.celery._control import revocation_of
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
 from microos.task._main_thread import flush_output
+from microos.task._submission import GeneratedId
 
 RUNS_MAX = 5
 """How many times a task may lose its child, or be interrupted, before we give up on it.
@@ -123,6 +125,9 @@ class _Delivery:
         """What the task has raised."""
         self._wants_requeue = False
 
+        self._envelope = envelope
+        self._body = body
+
         properties = envelope["properties"]
         message = Message(
             body,
@@ -130,7 +135,7 @@ class _Delivery:
             content_encoding=envelope["content-encoding"],
             headers=envelope["headers"],
             properties=properties,
-            delivery_info=properties["delivery_info"] | {"redelivered": attempt.task.attempt > 1},
+            delivery_info={"redelivered": attempt.task.attempt > 1} | properties["delivery_info"],
             accept=prepare_accept_content(app.conf.accept_content),
         )
         self.request = symbol_by_name(task.Request)(
@@ -181,9 +186,19 @@ class _Delivery:
         if isinstance(error, Retry | Ignore):
             return str(states.RETRY if isinstance(error, Retry) else states.IGNORED)
         if isinstance(error, Reject) and self._wants_requeue:
-            self._task.signature_from_request(self._context()).apply_async()
+            self._requeue()
             return str(states.REJECTED)
         _fail(self._task, error)
+
+    def _requeue(self) -> None:
+        """Enqueue the same message again, marked as a broker would mark it."""
+        assignment = self._attempt.assignment
+        self._envelope["properties"]["delivery_info"]["redelivered"] = True
+        arguments = json.dumps(self._envelope), self._body
+        function = remote(assignment.name, returns=Any)
+        id = GeneratedId(f"{self.request.id}:{uuid4().hex[:12]}")
+        options = {"id": id, "priority": assignment.priority}
+        with_node(lambda node: node.tasks.with_options(**options).enqueue(function, *arguments))
 
     # Reporting how the previous attempt has ended.
 
@@ -193,7 +208,7 @@ class _Delivery:
         return str(with_node(lambda node: node.tasks.get(id, function).status().error))
 
     def _context(self) -> Any:
-        effect = "a rejected task or a chord may be lost"
+        effect = "a chord may be lost"
         return read_internal(self.request, "_context", None, project="Celery", effect=effect)
 
     def _report_time_limit(self) -> NoReturn:
