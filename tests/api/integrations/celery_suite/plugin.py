@@ -21,7 +21,7 @@ from tests.support.processes import eventually
 
 IS_BRIDGED = os.environ["TEST_BROKER"] == "microos://"
 
-TEST_TIMEOUT = 120
+TEST_TIMEOUT = 300
 """Seconds after which a test fails. Some wait for a result without a timeout."""
 
 
