@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from celery import _state
@@ -28,6 +29,15 @@ RETENTION = 30 * 86400.0
 RETRY_BACKOFF = Backoff(0.1, 5.0)
 
 logger = logging.getLogger("microos.celery")
+
+
+@dataclass(frozen=True)
+class WorkerStandIn:
+    """The sender of `worker_init`, with the attributes that receivers usually read."""
+
+    app: Any
+    hostname: str
+    pool_cls: str = "prefork"
 
 
 def is_our_url(url: object) -> bool:

@@ -25,7 +25,6 @@ from contextlib import contextmanager
 from functools import cache
 from math import inf
 from time import monotonic
-from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
@@ -52,7 +51,7 @@ from microos._base.internals import read_internal
 from microos._endpoints.remote import remote
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos.errors import RejectedError
-from microos.integrations.celery._cluster import with_node
+from microos.integrations.celery._cluster import WorkerStandIn, with_node
 from microos.integrations.celery._control import revocation_of
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
@@ -96,11 +95,11 @@ def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
     """Run a task, and return its state in Celery's terms, or raise `TaskFailed`."""
     attempt = running_attempt.get()
     assert attempt is not None
-    _initialize_process(app)
     try:
+        _initialize_process(app)
         delivery = _Delivery(app, task, attempt, json.loads(envelope), body)
     except Exception as error:
-        # The serializer isn't accepted, or fails. Whoever waits for the result should be told.
+        # Usually, the serializer isn't accepted. Whoever waits for the result should be told.
         task.backend.mark_as_failure(json.loads(envelope)["headers"]["id"], error)
         _fail(task, error)
     try:
@@ -314,7 +313,7 @@ def _initialize_process(app: Any) -> None:
     if not _is_child():
         return  # The process has other work too, so we leave it as it is.
     name = default_nodename(None)
-    worker = SimpleNamespace(app=app, hostname=name, pool_cls="prefork", is_microos=True)
+    worker = WorkerStandIn(app, name)
     signals.celeryd_init.send(sender=name, instance=worker, conf=app.conf, options={})
     setup_worker_optimizations(app, name)
 

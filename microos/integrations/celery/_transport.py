@@ -28,6 +28,7 @@ from microos.errors import (
 from microos.integrations.celery import _control
 from microos.integrations.celery._cluster import (
     URL,
+    WorkerStandIn,
     bridged_apps,
     is_our_url,
     logger,
@@ -131,7 +132,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         # Beat would work, and every scheduled task would run twice. Its signal can come before
         # this module has been loaded.
         if any(frame.f_globals.get("__name__") == BEAT for frame, _ in walk_stack(None)):
-            sys.exit(NO_WORKER)
+            raise NotImplementedError(NO_WORKER)
         has_address = client.port or client.userid or client.virtual_host not in (None, "", "/")
         require_plain_url("broker_url", "" if has_address else URL + (client.hostname or ""))
         super().__init__(client, **options)
@@ -188,5 +189,5 @@ def _warn_if_unknown(queue: str) -> None:
 
 @signals.worker_init.connect  # A worker loads its transport before it sends this.
 def _refuse_worker(sender: Any, **_: Any) -> None:
-    if is_our_url(sender.app.conf.broker_read_url) and not hasattr(sender, "is_microos"):
+    if is_our_url(sender.app.conf.broker_read_url) and not isinstance(sender, WorkerStandIn):
         sys.exit(NO_WORKER)  # Celery would log any other exception, and carry on.

@@ -195,21 +195,22 @@ def test_the_django_guide_turns_a_new_project_into_a_cluster(folder: Folder) -> 
     assert "Traceback" not in folder.log
 
 
-def test_a_task_replaces_its_celery_counterpart(folder: Folder) -> None:
+@pytest.mark.parametrize(("number", "output"), [(0, "5\n"), (1, "ordered 5 of book\n")])
+def test_a_celery_task_and_its_native_counterpart(folder: Folder, number: int, output: str) -> None:
     folder.install("docs/coming-from/celery.md")
     folder.write(blocks(CELERY, "python"))
     del folder.environment["MICROOS_NODE"]
 
-    worker = folder.start(commands(CELERY, "microos run")[0])
-    (enqueue,) = commands(CELERY, "MICROOS_DATA_DIR")
+    worker = folder.start(commands(CELERY, "microos run")[number])
+    enqueue = commands(CELERY, "MICROOS_DATA_DIR")[number]
 
-    assert eventually(lambda: folder.run(enqueue), "a worker is up") == "ordered 5 of book\n"
+    assert eventually(lambda: folder.run(enqueue), "a worker is up") == output
     worker.send_signal(signal.SIGTERM)
     assert worker.wait(TIMEOUT) == 0, folder.log
 
 
 def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -> None:
-    folder.install("docs/coming-from/celery.md", "Running both during a migration")
+    folder.install("docs/coming-from/celery.md", "Keeping Celery's workers")
     folder.write(blocks(CELERY, "python"))
     # Use Celery's file system broker instead of Redis, with one directory for input and output.
     folder.run("mkdir data_in && ln -s data_in data_out")

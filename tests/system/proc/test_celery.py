@@ -1,0 +1,463 @@
+"""An unchanged Celery application on real workers. Celery's own tests cover its canvas in depth."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import chord, group
+from celery.exceptions import ChordError, TaskRevokedError
+from kombu.exceptions import ContentDisallowed
+
+import microos
+from microos import blocking
+from tests.support.environments import environment_with
+from tests.support.processes import TIMEOUT, eventually, free_port
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+SOURCE = Path(__file__).with_name("celery_shop.py").read_text()
+
+
+class Site:
+    """A folder with the application, in which workers and scripts run."""
+
+    def __init__(self, path: Path, *requirements: str) -> None:
+        self.path = path
+        (path / "shop").mkdir()
+        (path / "shop/__init__.py").touch()
+        (path / "shop/tasks.py").write_text(SOURCE)
+        (path / "shop/journal").touch()
+        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
+        self.environment |= environment_with("microos[cli,celery]", *requirements).variables
+        self.environment |= {"MICROOS_DATA_DIR": str(path / "data"), "PYTHONPATH": str(path)}
+        self._started: list[subprocess.Popen[bytes]] = []
+
+    def start(self, command: str, **variables: str) -> subprocess.Popen[bytes]:
+        with (self.path / "log").open("ab") as log:
+            process = subprocess.Popen(
+                command.split(),
+                cwd=self.path,
+                env=self.environment | variables,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self._started.append(process)
+        return process
+
+    def worker(self, options: str = "", **variables: str) -> subprocess.Popen[bytes]:
+        before = self.log.count("service.ready")
+        process = self.start(f"microos run shop.tasks:app {options}", **variables)
+        eventually(lambda: self.log.count("service.ready") > before, "the worker is ready")
+        return process
+
+    def run(self, *command: str, **variables: str) -> tuple[int, str]:
+        done = subprocess.run(
+            command,
+            cwd=self.path,
+            env=self.environment | variables,
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            timeout=2 * TIMEOUT,
+            check=False,
+        )
+        return done.returncode, done.stdout
+
+    def script(self, code: str, **variables: str) -> str:
+        """Run code in a process that never imports microos itself, and return its last line."""
+        status, output = self.run("python", "-c", f"from shop.tasks import *\n{code}", **variables)
+        assert status == 0, output
+        return output.strip().rpartition("\n")[2]
+
+    @property
+    def log(self) -> str:
+        path = self.path / "log"
+        return path.read_text() if path.exists() else ""
+
+    def journal(self, word: str) -> list[str]:
+        lines = (self.path / "shop/journal").read_text().splitlines()
+        return [line.replace(word, "ID") for line in lines if word in line]
+
+    def wait_started(self, id: str, times: int = 1) -> None:
+        eventually(lambda: self.journal(id).count("started ID") == times, "the task has started")
+
+    def open_gate(self, name: str) -> None:
+        (self.path / "shop" / name).touch()
+
+    def close(self) -> None:
+        for process in self._started:
+            process.terminate()
+        for process in self._started:
+            try:
+                process.wait(TIMEOUT)
+            finally:
+                process.kill()
+        print(self.log[-20_000:])
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    site = Site(tmp_path, "django", "gunicorn")
+    yield site
+    site.close()
+
+
+class TestWithOneChild:
+    """These share a worker, and send their tasks from the test's own process."""
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def site(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+        site = Site(tmp_path_factory.mktemp("celery"))
+        site.worker()
+        yield site
+        site.close()
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def node(cls, site: Site) -> Iterator[blocking.Node]:
+        address = re.findall(r"node\.opened .*address=(\S+)", site.log)[0]
+        with blocking.open(seeds=[address], client=True) as node:
+            yield node
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def shop(cls, site: Site, node: blocking.Node) -> Iterator[Any]:
+        spec = importlib.util.spec_from_file_location("shop.tasks", site.path / "shop/tasks.py")
+        assert spec is not None and spec.loader is not None
+        module = importlib.util.module_from_spec(spec)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setitem(sys.modules, "shop.tasks", module)
+            spec.loader.exec_module(module)
+            patch.setattr("celery._state.default_app", module.app)
+            yield module
+            module.app.conf.broker_url = "memory://"  # Later tests mustn't find it.
+
+    def test_a_task_keeps_its_headers_base_class_and_id_across_retries(
+        self, shop: Any, site: Site
+    ) -> None:
+        result = shop.flaky.apply_async(headers={"tenant": "acme"})
+
+        assert result.get(TIMEOUT) == [2, "acme", "yes"]
+        eventually(lambda: site.journal(result.id) == ["on_success ID"], "the hook has run")
+
+    def test_an_id_that_is_used_again_is_no_duplicate(self, shop: Any, site: Site) -> None:
+        for number in range(3):
+            shop.note.apply_async(["same-id", number], task_id="same-id")
+        shop.add.apply_async([1, 2], task_id="same-id")
+
+        eventually(lambda: len(site.journal("same-id")) == 3, "each message has run")
+        assert shop.replaced.delay().get(TIMEOUT) == 42
+
+    def test_canvas(self, shop: Any) -> None:
+        add = shop.add
+        assert (add.s(1, 2) | add.s(3) | add.s(4)).delay().get(TIMEOUT) == 10
+        assert group(add.s(n, n) for n in range(3)).delay().get(TIMEOUT) == [0, 2, 4]
+        # The first part finishes last, and the second has no stored result.
+        header = [add.s(0, 1).set(countdown=0.3), shop.quiet.s(2), add.s(1, 1) | add.s(1)]
+        assert chord(header)(shop.total.s()).get(TIMEOUT) == [1, 2, 3]
+
+    def test_a_part_that_runs_twice_counts_once_in_its_chord(
+        self, shop: Any, site: Site, node: blocking.Node
+    ) -> None:
+        sent: list[Any] = []
+
+        def remember(**details: Any) -> None:
+            sent.append(details)
+
+        shop.signals.before_task_publish.connect(remember)
+        parts = [shop.add.s(1, 1), shop.add.s(2, 2).set(countdown=3600)]
+        result = chord(parts)(shop.total.s())
+        shop.signals.before_task_publish.disconnect(remember)
+        first, second = (each["headers"]["id"] for each in sent)
+
+        def repeat_first() -> None:
+            with shop.app.producer_or_acquire() as producer:
+                producer.publish(sent[0]["body"], routing_key="celery", headers=sent[0]["headers"])
+            shop.add.delay(0, 0).get(TIMEOUT)  # The queue is in order, so the copy has run too.
+
+        repeat_first()
+        assert result.state == "PENDING"
+        node.tasks.get(second).reschedule()
+        assert result.get(TIMEOUT) == [2, 4]
+        repeat_first()
+        shop.total.delay([]).get(TIMEOUT)
+        assert site.journal(result.id) == ["total ID"]
+        assert node.tasks.get(first).status().name == "celery.shop.tasks.add"
+
+    @pytest.mark.parametrize(
+        ("task", "how", "options", "runs", "error"),
+        [
+            ("plain", "raise", {}, 1, "ValueError"),
+            ("both", "raise", {}, 1, "ValueError"),
+            ("plain", "kill once", {}, 1, "WorkerLostError"),
+            ("plain", "exit", {}, 1, "WorkerLostError"),
+            ("late", "kill once", {}, 1, "WorkerLostError"),
+            ("rejecting", "kill once", {}, 1, "WorkerLostError"),
+            ("both", "kill once", {}, 2, None),
+            ("both", "kill", {}, 5, "MaxRetriesExceededError"),
+            ("both", "hang", {"time_limit": 0.5}, 1, "TimeLimitExceeded"),
+            ("late", "reject once", {}, 2, None),
+        ],
+    )
+    def test_a_task_runs_again_only_if_it_asks_to_and_otherwise_fails_once(
+        self,
+        shop: Any,
+        site: Site,
+        node: blocking.Node,
+        task: str,
+        how: str,
+        options: dict[str, Any],
+        runs: int,
+        error: str | None,
+    ) -> None:
+        result = getattr(shop, task).apply_async([how], link_error=shop.errback.s(), **options)
+
+        outcome = result.get(TIMEOUT, propagate=False)
+
+        handle = node.tasks.get(result.id)
+        eventually(lambda: handle.status().state in ("succeeded", "failed"), "the task has ended")
+        reports = [f"errback ID {error}", f"task_failure ID {error}"] if error else []
+        assert site.journal(result.id) == ["started ID"] * runs + reports
+        if error is None:
+            assert outcome == "done"
+        else:
+            assert type(outcome).__name__ == error
+            assert error in handle.status().error
+
+    def test_a_lost_part_fails_its_chord(self, shop: Any) -> None:
+        result = chord([shop.add.s(1, 1), shop.plain.s("kill")])(shop.total.s())
+
+        error = result.get(TIMEOUT, propagate=False)
+        assert isinstance(error, ChordError)
+        assert "WorkerLostError" in str(error)
+
+    def test_the_command_line_shows_celerys_name_and_failure(self, shop: Any, site: Site) -> None:
+        result = shop.plain.delay("raise")
+        result.get(TIMEOUT, propagate=False)
+
+        def shown() -> str:
+            output = site.run("microos", "task", "show", result.id)[1]
+            return output if "ValueError: out of stock" in output else ""
+
+        output = eventually(shown, "the failure is shown")
+        assert "shop.tasks.plain" in output
+        assert "in _end" in output
+
+    def test_a_soft_limit_lets_a_task_tidy_up_and_spares_the_next(self, shop: Any) -> None:
+        assert shop.tidy.delay().get(TIMEOUT) == "tidied up"
+        assert shop.add.apply_async([1, 1], soft_time_limit=5, time_limit=6).get(TIMEOUT) == 2
+
+    def test_progress_priorities_expiry_and_revocation(self, shop: Any, site: Site) -> None:
+        blocker = shop.hold.delay("first")
+        site.wait_started(blocker.id)
+        assert (blocker.state, blocker.info) == ("PROGRESS", {"gate": "first"})
+        ranked = [shop.note.apply_async(["rank", n], priority=n) for n in (1, 9, 5)]
+        expired = shop.add.apply_async([1, 1], expires=datetime.now(UTC) - timedelta(seconds=1))
+        waiting = shop.add.delay(1, 1)
+        distant = chord([shop.add.s(1, 1).set(countdown=10**7)])(shop.total.s())
+        unsent = (shop.add.s(1, 1) | shop.add.s(1)).delay()
+
+        for result in (waiting, distant.parent, unsent, blocker):
+            result.revoke()
+        assert waiting.state == "REVOKED"
+        site.open_gate("first")
+
+        assert blocker.get(TIMEOUT) == "first"  # Only `terminate` stops a running task.
+        for result in ranked:
+            result.get(TIMEOUT)
+        assert site.journal("rank") == ["ID 9", "ID 5", "ID 1"]
+        for result, has_expired in ((expired, True), (waiting, False), (unsent, False)):
+            eventually(lambda id=result.id: site.journal(id), "the signal has been sent")
+            assert site.journal(result.id) == [f"task_revoked ID False {has_expired}"]
+            assert result.state == "REVOKED"
+        assert isinstance(distant.get(TIMEOUT, propagate=False), ChordError)
+
+    def test_terminating_stops_a_running_task_for_good(self, shop: Any, site: Site) -> None:
+        shop.add.apply_async([1, 1], task_id="second-hand").get(TIMEOUT)
+        shop.app.AsyncResult("second-hand").forget()
+        result = shop.hold.apply_async(["never"], task_id="second-hand")
+        site.wait_started(result.id)
+
+        result.revoke(terminate=True)
+
+        with pytest.raises(TaskRevokedError):
+            result.get(TIMEOUT)
+        eventually(lambda: len(site.journal(result.id)) == 2, "the signal has been sent")
+        assert site.journal(result.id) == ["started ID", "task_revoked ID True False"]
+
+    def test_a_rate_limit_and_a_countdown_hold_tasks_back(self, shop: Any) -> None:
+        sent = time.time()
+        results = [shop.limited.apply_async(countdown=0.5) for _ in range(3)]
+
+        assert max(result.get(TIMEOUT) for result in results) >= sent + 0.5 + 0.9
+
+    def test_only_accepted_serializers_are_loaded(self, shop: Any, site: Site) -> None:
+        class Exploit:
+            def __reduce__(self) -> Any:
+                return os.mkdir, (str(site.path / "exploited"),)
+
+        result = shop.add.apply_async([Exploit(), 1], serializer="pickle")
+
+        with pytest.raises(ContentDisallowed):
+            result.get(TIMEOUT)
+        assert not (site.path / "exploited").exists()
+
+    def test_what_cannot_work_raises_at_the_sender(self, shop: Any) -> None:
+        assert len(shop.add.delay("x" * 1_000_000, "").get(TIMEOUT)) == 1_000_000
+        with pytest.raises(microos.LimitError, match=r"shop\.tasks\.add has .* 1 MiB"):
+            shop.add.delay("x" * (1 << 20), "")
+        with pytest.raises(NotImplementedError, match="'active'"):
+            shop.app.control.inspect().active()
+        with pytest.raises(NotImplementedError, match="purge"):
+            shop.app.control.purge()
+        with pytest.raises(ValueError, match="would be lost"):
+            shop.app.send_task("shop.tasks.add", exchange="post", routing_key="fax.1", queue="mail")
+
+    def test_ping(self, shop: Any) -> None:
+        ((name, reply),) = shop.app.control.inspect(timeout=0.1).ping().items()
+
+        assert (name.partition("@")[0], reply) == ("celery", {"ok": "pong"})
+        assert shop.app.control.ping([name]) == [{name: reply}]
+        assert shop.app.control.ping(["celery@elsewhere"], timeout=0.1) == []
+
+
+def test_workers_take_only_their_queues_and_beat_runs_on_any(site: Site) -> None:
+    site.worker("--tasks celery,mail", WORKER="general", BEAT="1")
+    site.worker("--tasks bulk,adhoc --client", WORKER="special", BEAT="1")
+
+    workers = site.script(
+        "sent = [whoami.delay(), export.delay(), whoami.apply_async(queue='adhoc')]\n"
+        "sent.append(export.apply_async(queue='mail', routing_key='mail.eu'))\n"
+        "sent.append(app.send_task('shop.tasks.whoami', queue='bulk'))\n"
+        "print(*[each.get(30) for each in sent])"
+    )
+
+    assert workers == "general special special general special"
+    eventually(lambda: len(site.journal("tick")) >= 2, "beat has ticked")
+
+
+def test_a_restart_keeps_results_and_chords_and_repeats_only_what_it_interrupted(
+    site: Site,
+) -> None:
+    worker = site.worker(CONCURRENCY="2", MICROOS_SHUTDOWN__GRACE_PERIOD="8")
+    site.script(
+        "from celery import chord\n"
+        "first = add.s(1, 2).set(task_id='first')\n"
+        "chord([first, hold.s('late').set(task_id='long')])(total.s().set(task_id='body'))\n"
+        "app.AsyncResult('first').get(30)\n"
+        "hold.apply_async(['stopping', 'raise'], task_id='failing', link_error=errback.s())"
+    )
+    site.wait_started("long")
+    site.wait_started("failing")
+    site.script("add.apply_async([2, 3], task_id='unstarted')")
+
+    worker.send_signal(signal.SIGTERM)
+    eventually(lambda: "node.leaving" in site.log, "it is stopping")
+    site.open_gate("stopping")
+    worker.wait(TIMEOUT)
+    site.script("add.apply_async([3, 4], task_id='meanwhile')")
+    site.open_gate("late")
+    site.worker(CONCURRENCY="2")
+
+    ids = ["first", "body", "unstarted", "meanwhile"]
+    results = site.script(f"print([app.AsyncResult(id).get(30) for id in {ids}])")
+    assert results == "[3, [3, 'late'], 5, 7]"
+    assert site.journal("long") == ["started ID"] * 2
+    reports = ["errback ID TimeoutError", "task_failure ID TimeoutError"]
+    assert site.journal("failing") == ["started ID", *reports]
+
+
+@pytest.mark.parametrize("program", ["worker", "beat", "--quiet beat"])
+def test_celerys_own_programs_refuse_to_start(site: Site, program: str) -> None:
+    status, output = site.run("celery", "-A", "shop.tasks", *program.split(), BEAT="1")
+
+    assert status != 0
+    assert "start `microos run MODULE:APP` instead" in output
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("beat_schedule={'odd': {'task': 'x', 'schedule': 420}}", "interval of 420 seconds"),
+        ("beat_scheduler='django_celery_beat.schedulers:DatabaseScheduler'", "entries of its own"),
+        ("broker_url='microos://10.0.0.1:7946'", "MICROOS_SEEDS"),
+        ("broker_url='memory://'", "another broker"),
+        ("task_protocol=1", "version 2"),
+    ],
+)
+def test_a_setting_that_cannot_work_stops_the_worker(
+    site: Site, setting: str, message: str
+) -> None:
+    (site.path / "shop/tasks.py").write_text(f"{SOURCE}\napp.conf.update({setting})")
+
+    status, output = site.run("microos", "run", "shop.tasks:app")
+
+    assert status != 0
+    assert message in output
+    assert "Traceback" not in output
+
+
+DJANGO_FILES = {
+    "__init__.py": "from mysite.celery import app",
+    "urls.py": "urlpatterns = []",
+    "wsgi.py": "from django.core import wsgi\napplication = wsgi.get_wsgi_application()",
+    "celery.py": """\
+from celery import Celery
+app = Celery("mysite")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks(related_name="jobs")
+""",
+    "jobs.py": """\
+import os
+from celery import shared_task
+from django.db import connection
+
+@shared_task
+def query():
+    with connection.cursor() as cursor:
+        cursor.execute("select 6 * 7")
+        return [cursor.fetchone()[0], os.getpid()]
+""",
+    "settings.py": """\
+SECRET_KEY, ROOT_URLCONF = "x" * 50, "mysite.urls"
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}
+INSTALLED_APPS = ["mysite", "microos.integrations.django"]
+CELERY_BROKER_URL = CELERY_RESULT_BACKEND = "microos://"
+CELERY_WORKER_MAX_TASKS_PER_CHILD = 1
+""",
+}
+
+
+@pytest.mark.parametrize(
+    "server", ["gunicorn mysite.wsgi --bind 127.0.0.1:{port}", "django microos_worker"]
+)
+def test_a_django_project_needs_only_settings(site: Site, server: str) -> None:
+    (site.path / "mysite").mkdir()
+    for name, code in DJANGO_FILES.items():
+        (site.path / "mysite" / name).write_text(code)
+    site.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+    site.start(f"python -m {server.format(port=free_port())}")
+
+    status, output = site.run(
+        *("python", "-m", "django", "shell", "-c"),
+        "from mysite.jobs import query\n"
+        "(answer, one), (_, other) = (query.delay().get(30) for _ in range(2))\n"
+        "print('answer', answer, one != other)",
+    )
+
+    assert status == 0, output
+    assert "answer 42 True" in output
+    assert "Traceback" not in site.log
