@@ -67,7 +67,8 @@ from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.startup.host import make_observer
 from microos._node.startup.open import CONNECT_TIMEOUT, OpenNode, opener
-from microos.log._forwarding import forward_logs, pack_exception
+from microos.log._forwarding import LogForwarder, pack_exception
+from microos.log._handlers import appending_to_logs, share_log_files
 from microos.log._levels import apply_overrides
 from microos.log._output import pause_log_threads
 from microos.metrics._process import has_application_metrics
@@ -403,6 +404,7 @@ class _TaskProcess:
         self._nodes = ChildNodes(setup, self._cleanup)
         self._main_thread = MainThread(setup.application.directory)
         self._telemetry = _ForwardedTelemetry(setup)
+        self._logs = LogForwarder(lambda data: parent.send(ChildLog(data)))
         self._observe = make_observer(None)
         self._is_busy = False
 
@@ -423,7 +425,7 @@ class _TaskProcess:
                 loaded = load_application(application, self._nodes.node_for_lazy)
             else:
                 _substitute_lazy_nodes(application, self._nodes.node_for_lazy)
-            forward_logs(lambda data: self._parent.send(ChildLog(data)), self._setup.log_levels)
+            self._logs.install(self._setup.log_levels, self._setup.log_handlers)
             check_secret_keys(application.secret_keys, self._observe)
             open_node = self._nodes.opener(loaded.services, loaded.middleware)
             serve = partial(self._serve, loaded, open_node)
@@ -438,6 +440,7 @@ class _TaskProcess:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._receive_all)
+                nursery.start_soon(self._logs.relay_forks)
                 if not self._needs_node_from_start(loaded):
                     self._start_without_node(loaded.services, nursery)
                     nursery.start_soon(self._forward_telemetry)
@@ -609,6 +612,7 @@ class _TaskProcess:
             # Wait for the finalizers, since the parent may end this process once it has our report.
             await trio.to_thread.run_sync(release_frames, end.exception)
         flush_output()
+        self._logs.relay_pending()
         if end.is_reported:
             # The next attempt may get this process killed, along with Sentry's queue.
             self._parent.send(ChildFlushing())
@@ -662,7 +666,8 @@ def load_application(
     # This must precede the imports. A lazy node that they use would otherwise open as a full
     # instance of the service, with child processes of its own.
     _substitute_lazy_nodes(application, node_for_lazy)
-    with only_importing(application.code):
+    share_log_files()
+    with only_importing(application.code), appending_to_logs():
         instrument(application.trace)  # Imports may connect to a database.
         _prepare_imports(application)
         web_apps = [_create_app(origin) for origin in application.origins]

@@ -45,7 +45,7 @@ from microos._node.task_process import (
     load_application,
 )
 from microos.discovery._eligibility import Standing
-from microos.log._forwarding import reopen_moved_logs
+from microos.log._handlers import reopen_moved_logs
 from microos.log._output import pause_log_threads, resume_log_threads
 from microos.task._fork_server import obstacle_to_forking
 from microos.task._function import task_modules

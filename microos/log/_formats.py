@@ -45,6 +45,9 @@ SPAN = "microos_span"
 IDENTITY = "microos_identity"
 """The record attribute that holds a copy of `identity`, so that all outputs log the same values."""
 
+BUFFERED = "microos_buffered"
+"""The attribute that marks a task's record as already being in the buffer for `node.logs`."""
+
 STANDARD_ATTRIBUTES = {
     *vars(logging.makeLogRecord({})),
     "message",
@@ -53,6 +56,7 @@ STANDARD_ATTRIBUTES = {
     "color_message",
     SPAN,
     IDENTITY,
+    BUFFERED,
 }
 """The standard attributes of a log record. Any other attribute was passed in `extra`."""
 
@@ -86,6 +90,14 @@ def message_of(record: logging.LogRecord) -> StructuredMessage:
     return StructuredMessage(text, extra)
 
 
+def new_record(name: str, level: int, message: object) -> logging.LogRecord:
+    """Create a record with the attributes that the application's formatters expect."""
+    try:
+        return logging.getLogRecordFactory()(name, level, "", 0, message, (), None, None, None)
+    except Exception:  # The application's factory may need a request or a task.
+        return logging.LogRecord(name, level, "", 0, message, (), None)
+
+
 def to_logging_record(entry: LogRecord) -> logging.LogRecord:
     """Convert a node's log entry to a `logging` record."""
     fields = dict(entry.fields)
@@ -93,7 +105,7 @@ def to_logging_record(entry: LogRecord) -> logging.LogRecord:
     if traceback:
         traceback = traceback.rstrip()
     message: Any = StructuredMessage(entry.event, fields)
-    record = logging.LogRecord(NODE_LOGGER, level_number(entry.level), "", 0, message, (), None)
+    record = new_record(NODE_LOGGER, level_number(entry.level), message)
     error = entry.exception
     if error is None:
         record.stack_info = traceback

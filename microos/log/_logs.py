@@ -76,8 +76,8 @@ class Logs(Handle):
 
         Each process buffers its last 1,000 lines in memory. If the process has called
         `microos.log.setup()`, the buffer captures all log records; otherwise, it captures only the
-        node's diagnostic events. A line must match all filters, and an empty string disables a
-        filter. Cancelling a read has no side effects.
+        node's diagnostic events and what its tasks log in child processes. A line must match all
+        filters, and an empty string disables a filter. Cancelling a read has no side effects.
 
         Args:
             service: Only query the nodes that host this service.

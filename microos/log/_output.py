@@ -30,6 +30,7 @@ from microos._base.telemetry.background_sender import BackgroundSender, drain, f
 from microos._base.telemetry.identity import identity
 from microos._base.telemetry.log_record import LogRecord, safe_str
 from microos.log._formats import (
+    BUFFERED,
     IDENTITY,
     NODE_LOGGER,
     ConsoleFormatter,
@@ -146,7 +147,8 @@ def _warning(message: str, **fields: Any) -> logging.LogRecord:
 
 
 def _add_to_buffer(record: logging.LogRecord) -> None:
-    if record.name != NODE_LOGGER:  # `log_node_event` has already buffered the node's own events.
+    # `log_node_event` has already buffered the node's own events.
+    if record.name != NODE_LOGGER and not hasattr(record, BUFFERED):
         recent.add(record)
 
 
@@ -312,12 +314,18 @@ def uninstall() -> None:
 
 
 def pause_log_threads() -> None:
-    """End the threads of `setup`, so that the process can fork. Callers then write their lines."""
+    """Put aside the threads, connections and lock files of all handlers, in order to fork."""
+    from microos.log._handlers import pause_handlers  # This loads `logging.handlers`.
+
+    pause_handlers()
     if _handler is not None:
         flush(_handler._senders)
 
 
 def resume_log_threads() -> None:
+    from microos.log._handlers import resume_handlers
+
+    resume_handlers()
     if _handler is not None:
         for output in _handler.outputs:
             if output.sender.has_exited:

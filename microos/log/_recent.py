@@ -205,5 +205,6 @@ def _truncate_value(value: Any) -> Any:
 recent = RecentLines()
 """The process-wide buffer of recent log lines.
 
-It always captures diagnostic events, and captures all other records once `setup` has been called.
+It always captures diagnostic events and the records of child processes, and captures all others
+once `setup` has been called.
 """

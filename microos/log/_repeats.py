@@ -106,7 +106,7 @@ class RepeatFilter:
             return True
         message = message_of(record)
         if "suppressed" in message.fields:
-            return True  # This is a count, either ours or that of a task's child process.
+            return True  # This is a count.
         now = monotonic()
         if now > self._summarized_at + 2 * SUMMARY_INTERVAL:
             self.summarize()  # No node is open to do it for us.

@@ -98,6 +98,8 @@ class ChildSetup:
     agent_dir: Path | None
     """The directory in which to look for the agent, if the parent is a client of one."""
     log_levels: dict[str, int]
+    log_handlers: frozenset[tuple[str, str, int]]
+    """The `LogKey` of each of the parent's handlers."""
     parent_id: NodeId
     parent_name: str
 

@@ -36,7 +36,8 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address, BootId, NodeId, PortRange
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError
-from microos.log._forwarding import emit_forwarded, log_levels, unpack_exception
+from microos.log._forwarding import emit_forwarded, handler_keys, log_levels, unpack_exception
+from microos.log._handlers import share_log_files
 from microos.log._levels import current_overrides
 from microos.settings import Settings
 from microos.settings._settings import port_ranges
@@ -101,6 +102,7 @@ class ProcessPool:
         """Whether a child has failed to start because the application's files had changed."""
         self._children: dict[_Child, None] = {}
         self._idle: list[_Child] = []
+        share_log_files()
         kernel.tasks.on_start(self._retire_unused)
         kernel.shutdown.leases.stopping.on_reached(self._retire_idle)
         kernel.shutdown.on_drained(self._wait_exited)
@@ -201,6 +203,7 @@ class ProcessPool:
             credential_dir=None if user is None else user.data_dir,
             agent_dir=workers.directory if workers and has_agent else None,
             log_levels=log_levels(),
+            log_handlers=handler_keys(),
             parent_id=kernel.node_id,
             parent_name=kernel.name,
         )
