@@ -68,7 +68,7 @@ from microos._node.node import Node
 from microos._node.startup.host import make_observer
 from microos._node.startup.open import CONNECT_TIMEOUT, OpenNode, opener
 from microos.log._forwarding import LogForwarder, pack_exception
-from microos.log._handlers import appending_to_logs, share_log_files
+from microos.log._handlers import appending_to_logs, resume_handlers, share_log_files
 from microos.log._levels import apply_overrides
 from microos.log._output import pause_log_threads
 from microos.metrics._process import has_application_metrics
@@ -199,6 +199,7 @@ def _hold_until_exit(descriptor: int) -> None:
 
 def exit_now(status: int) -> NoReturn:
     """Exit without waiting for the threads that tasks have left behind."""
+    resume_handlers()  # In a fork server, a hook would fail to stop a paused `QueueListener`.
     run_exit_hooks()
     flush_output()
     os._exit(status)

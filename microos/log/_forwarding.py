@@ -20,7 +20,7 @@ import socket
 import sys
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import lru_cache, partial
@@ -73,7 +73,7 @@ class ForwardedRecord(NamedTuple):
     has_handlers: bool = False
     was_captured: bool = False
     """Whether Sentry has seen the record."""
-    variables: tuple[tuple[str, object], ...] = ()
+    variables: Sequence[tuple[str, object]] = ()
     """The names and values of the context variables."""
 
 
@@ -199,7 +199,7 @@ class LogForwarder:
             last_logger=loggers[-1].name,
             has_handlers=bool(handlers),
             was_captured=sentry.captures_logs(),
-            variables=tuple([*_portable_variables()]),
+            variables=list(_portable_variables()),
         )
 
     def _forward(self, record: logging.LogRecord, **routing: Any) -> None:

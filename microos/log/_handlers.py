@@ -178,7 +178,7 @@ def pause_handlers() -> None:
     handlers = _all_handlers()
     for listener in running_listeners():
         listener.stop()
-        _resumptions.append(listener.start)
+        _resumptions.append(partial(_restart, listener))
     for handler in handlers:
         if isinstance(handler, MemoryHandler):
             handler.flush()  # Each child would otherwise write the buffered lines again.
@@ -193,6 +193,11 @@ def pause_handlers() -> None:
 def resume_handlers() -> None:
     while _resumptions:
         _resumptions.pop()()  # The files come first, because the listeners write to them.
+
+
+def _restart(listener: QueueListener) -> None:
+    if listener not in running_listeners():  # The application's fork hook may have done it.
+        listener.start()
 
 
 def _files_of(owner: object, depth: int) -> Iterator[io.IOBase]:

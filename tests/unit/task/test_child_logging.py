@@ -148,7 +148,7 @@ SETUPS = {
     "rotating": ROTATING,
     "rotating in task": f"def in_task(): {ROTATING}\nin_main = in_task",
     "timed": TIMED,
-    "queue": "at_end = attach_queue().stop",
+    "queue": "import atexit\natexit.register(attach_queue().stop)",
     "queue in task": QUEUE_IN_TASK,
     "lock file": LOCKING,
     "dictConfig": f"{DICT_CONFIG}\non_import = in_task = configure",
@@ -170,6 +170,7 @@ def run(folder: Path, setup: str, lines: int) -> subprocess.CompletedProcess[str
         check=False,
     )
     assert result.returncode == 0, result.stderr
+    assert "Exception ignored" not in result.stderr, result.stderr
     assert "Logging error" not in result.stderr, result.stderr
     assert "failed in the worker" not in result.stderr, result.stderr
     return result
