@@ -314,6 +314,23 @@ def grow_receive_buffer(sock: socket.socket, size: int) -> None:
         size //= 2
 
 
+def datagram_pair(size: int) -> tuple[socket.socket, socket.socket]:
+    """Return a receiver and a sender, for messages of up to `size` bytes if the system allows."""
+    receiver, sender = socket.socketpair(type=socket.SOCK_DGRAM)
+    try_socket_option(sender, socket.SOL_SOCKET, socket.SO_SNDBUF, size)
+    try_socket_option(receiver, socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * size)
+    return receiver, sender
+
+
+def access_mode(descriptor: int) -> int:
+    """Return whether a file is open with `O_RDONLY`, `O_WRONLY` or `O_RDWR`."""
+    return fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
+
+
+def always_append(descriptor: int) -> None:
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
+
+
 def unacknowledged_attempts(sock: socket.socket) -> int:
     """Return a connection's consecutive retransmissions or window probes, or 0 if unknown."""
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):  # Its layout is specific to Linux.

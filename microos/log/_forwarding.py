@@ -16,7 +16,6 @@ from __future__ import annotations
 import logging
 import pickle
 import re
-import socket
 import sys
 import traceback
 from collections import Counter
@@ -33,7 +32,7 @@ from uuid import UUID
 import trio
 from tblib import pickling_support  # type: ignore[import-untyped]
 
-from microos._base import limits
+from microos._base import limits, platform
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error
 from microos.log._formats import (
@@ -147,12 +146,9 @@ class LogForwarder:
             logging.root.addHandler(logging.NullHandler())  # Or `logging.info` would add one.
 
         # A task's own forks can't share our stream, in which a kill would leave half a message.
-        self._from_forks, self._to_child = socket.socketpair(type=socket.SOCK_DGRAM)
+        self._from_forks, self._to_child = platform.datagram_pair(DATAGRAM_MAX)
         self._from_forks.setblocking(False)
         self._to_child.setblocking(True)  # The application may have set a default timeout.
-        with suppress(OSError):
-            self._to_child.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, DATAGRAM_MAX)
-            self._from_forks.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * DATAGRAM_MAX)
         register_at_fork(before=_bypass_queues, after_in_child=self._continue_in_fork)
 
         # A handler of ours would be removed by `dictConfig`, would disable `basicConfig`, and would
@@ -222,7 +218,6 @@ class LogForwarder:
         # The limit exceeds what the buffer holds, and keeps a flood from occupying this thread.
         with suppress(BlockingIOError):
             for _ in range(4096):
-                self._from_forks.recv(1, socket.MSG_PEEK)  # Usually, this saves the allocation.
                 self._send(self._from_forks.recv(2 * DATAGRAM_MAX))
 
 

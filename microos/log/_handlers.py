@@ -26,6 +26,7 @@ from logging.handlers import (
 )
 from typing import Any
 
+from microos._base import platform
 from microos._base.internals import read_internal
 
 
@@ -67,8 +68,7 @@ def share_log_files() -> None:
     for handler in _all_handlers():
         if isinstance(handler, logging.FileHandler) and handler.mode == "w" and handler.stream:
             with suppress(OSError, ValueError):  # It has been closed.
-                flags = fcntl.fcntl(handler.stream, fcntl.F_GETFL)
-                fcntl.fcntl(handler.stream, fcntl.F_SETFL, flags | os.O_APPEND)
+                platform.always_append(handler.stream.fileno())
 
 
 @contextmanager
@@ -124,8 +124,7 @@ def _emit_in_turn(handler: BaseRotatingHandler, record: logging.LogRecord) -> No
 @contextmanager
 def _rotation_lock(handler: BaseRotatingHandler) -> Iterator[None]:
     """Hold the lock file beside a log, which also says when a timed rotation is due."""
-    folder, name = os.path.split(handler.baseFilename)
-    lock = os.open(os.path.join(folder, f".{name}.lock"), os.O_RDWR | os.O_CREAT, 0o666)
+    lock = _open_lock_file(handler.baseFilename)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not isinstance(handler, TimedRotatingFileHandler):
@@ -144,6 +143,21 @@ def _rotation_lock(handler: BaseRotatingHandler) -> Iterator[None]:
         with suppress(OSError):  # Closing isn't enough if another thread has forked meanwhile.
             fcntl.flock(lock, fcntl.LOCK_UN)
         os.close(lock)
+
+
+def _open_lock_file(log: str) -> int:
+    folder, name = os.path.split(log)
+    path = os.path.join(folder, f".{name}.lock")
+    with suppress(FileNotFoundError):
+        return os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+    try:
+        lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
+    except FileExistsError:
+        return os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+    with suppress(OSError):  # A command that root runs must not lock out the log's owner.
+        status = os.stat(log)
+        os.fchown(lock, status.st_uid, status.st_gid)
+    return lock
 
 
 def reopen_moved_logs() -> None:
@@ -215,9 +229,9 @@ def _put_aside(file: Any) -> None:
     descriptor, which the handler doesn't notice.
     """
     descriptor = file.fileno()
-    flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+    flags = platform.access_mode(descriptor)
     path = getattr(file, "name", None)
-    if flags & os.O_ACCMODE == os.O_WRONLY or not isinstance(path, str | os.PathLike):
+    if flags == os.O_WRONLY or not isinstance(path, str | os.PathLike):
         return  # Forks can share a log, and we can't reopen a file that has no name.
     if os.path.isfile(path) and os.path.samestat(os.fstat(descriptor), os.stat(path)):
         file.flush()

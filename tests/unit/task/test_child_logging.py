@@ -233,7 +233,7 @@ def test_each_child_has_its_own_connection(tmp_path: Path, handler: str) -> None
         result = run(tmp_path, f"import socket\nattach({created})\nlogger.info('hi')", lines=1)
 
         server.setblocking(False)
-        received = []
+        received: list[int] = []
         while len(received) < 20:
             try:
                 connection, _ = server.accept()
