@@ -104,6 +104,8 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
     for path in MODULES:
         if module(path).startswith("microos.integrations.django."):
             continue  # None of them can be imported before the package has checked for Django.
+        if module(path).startswith("microos.integrations.celery."):
+            continue  # They are only imported by Celery, or once a Celery application exists.
         if module(path) in ("microos.http._shedding_middleware", "microos.http._thread_limit"):
             continue  # The API and the integration share them, and each checks for Starlette first.
         if module(path) in ("microos.http._peering", "microos.http._pools"):

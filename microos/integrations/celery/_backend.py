@@ -8,7 +8,7 @@ out numbered slots:
     GROUP/slots    the number of slots that have been handed out
     GROUP/1 ...    a part's task ID, position and outcome
 
-A part takes a slot, fills it, and *then* reads the counter again. Of any parts that finish at the
+A part takes a slot, fills it, and then reads the counter again. Of any parts that finish at the
 same time, the last to read therefore sees all the others. Once there are enough slots, it reads
 them, and counts the distinct task IDs. A repeated part only wastes a slot, and so does one that
 dies before it has filled its own, so every step is safe to repeat.

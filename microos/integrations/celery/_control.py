@@ -95,9 +95,13 @@ def _revoke(ids: list[str], *, terminate: bool) -> None:
             if app.conf.result_backend and app.backend.get_state(id) == states.PENDING:
                 app.backend.mark_as_revoked(id, "revoked")
         with suppress(RejectedError):  # It has no message under that ID.
-            with_node(lambda node, id=id: node.tasks.get(id).reschedule())  # type: ignore[misc]
+            _bring_forward(id)
     if terminate:
         _terminate(set(ids))
+
+
+def _bring_forward(id: str) -> None:
+    with_node(lambda node: node.tasks.get(id).reschedule())
 
 
 def _terminate(ids: set[str]) -> None:

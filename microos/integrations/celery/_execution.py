@@ -3,7 +3,7 @@
 Celery's worker watches its children. When one dies, or exceeds its time limit, the worker stores
 the failure, and calls the task's error callbacks. Our worker has no Celery code, but it can retry.
 So we let it, and the next attempt, which is told how the earlier ones ended, reports the failure
-*instead of* running the task. That costs a healthy task nothing.
+instead of running the task. That costs a healthy task nothing.
 
 | The previous attempt | This one |
 |---|---|
@@ -63,9 +63,10 @@ RUNS_MAX = 5
 Celery has no limit, so a task that always runs out of memory keeps a worker busy forever.
 """
 
-RETRY_OPTIONS = TaskOptions(
+TASK_OPTIONS = TaskOptions(
     retry_on=TimeoutError,  # The task's own exceptions are wrapped, so this is only the time limit.
     attempts=2,
+    timeout=inf,  # Each message can have a time limit of its own, so its attempt sets it.
     backoff=0,
     # The attempts beyond `RUNS_MAX` are for the report, which can be interrupted too.
     max_crashes=RUNS_MAX + 3,
@@ -161,10 +162,9 @@ class _Delivery:
             self._report_time_limit()
         if max(crashes, assignment.interruptions) >= RUNS_MAX:
             problem = f"the task was stopped {RUNS_MAX} times; the last time, {self._last_error()}"
-            self._report_loss(MaxRetriesExceededError(problem))
-        elif crashes:
-            if state := self._report_loss(WorkerLostError(self._last_error())):
-                return state
+            return self._report_loss(MaxRetriesExceededError(problem)) or ""
+        if crashes and (state := self._report_loss(WorkerLostError(self._last_error()))):
+            return state
 
         if request.revoked():
             _fail(self._task, TaskRevokedError("expired" if terminate is None else "revoked"))

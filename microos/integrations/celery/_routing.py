@@ -40,7 +40,7 @@ def configured_queues(app: Any) -> set[str]:
     for name, task in app.tasks.items():
         try:
             options.append(app.amqp.router.route({}, name, (), {}, task))
-        except Exception:  # noqa: S112 - It needs real arguments. The sender warns of its queues.
+        except Exception:  # It needs real arguments. The sender warns of its queues.
             continue
     if isinstance(conf.task_routes, Mapping):  # These may be for tasks that are sent by name.
         options += [each for each in conf.task_routes.values() if isinstance(each, Mapping)]

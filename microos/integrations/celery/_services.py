@@ -6,7 +6,6 @@ import json
 import sys
 from collections.abc import Callable
 from importlib import import_module
-from math import inf
 from typing import Any
 
 from celery import signals
@@ -21,7 +20,7 @@ from microos.integrations.celery import _execution
 from microos.integrations.celery._beat import declare_schedules
 from microos.integrations.celery._cluster import URL, bridged_apps, is_our_url, logger
 from microos.integrations.celery._routing import SERVICE, configured_queues, function_name
-from microos.service._service import Service
+from microos.service._service import Service, tasks_of
 from microos.settings import Settings, TaskSettings
 
 UNSENT_SIGNALS = (
@@ -71,7 +70,7 @@ def celery_services(app: str, settings: Settings | None = None) -> list[Service]
         for queue in sorted(queues):
             _declare(services, app, task.__module__, name, queue)
     declare_schedules(services[f"{SERVICE}.beat"], celery, only and queues & set(only))
-    return [service for service in services.values() if service._endpoints]
+    return [service for service in services.values() if tasks_of([service])]
 
 
 def with_worker_settings(app: str, settings: Settings) -> Settings:
@@ -168,13 +167,9 @@ def _declare(services: dict[str, Service], target: str, module: str, name: str, 
     if service not in services:
         services[service] = Service(service)
     has_rate = task.rate_limit and not app.conf.worker_disable_rate_limits
-    declare = services[service].task(
-        name=function,
-        raises=[_execution.ExpectedFailure],
-        rate=(has_rate and rate(task.rate_limit)) or None,
-        timeout=inf,  # Each message can have a time limit of its own, so its attempt sets it.
-        **_execution.RETRY_OPTIONS,
-    )
+    options = _execution.TASK_OPTIONS.copy()
+    options["rate"] = (has_rate and rate(task.rate_limit)) or None
+    declare = services[service].task(name=function, raises=[_execution.ExpectedFailure], **options)
     getattr(declare(run), DECLARATION).selectors.update((name, queue))
 
 

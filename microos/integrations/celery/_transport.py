@@ -187,7 +187,9 @@ def _warn_if_unknown(queue: str) -> None:
         )
 
 
-@signals.worker_init.connect  # A worker loads its transport before it sends this.
 def _refuse_worker(sender: Any, **_: Any) -> None:
     if is_our_url(sender.app.conf.broker_read_url) and not isinstance(sender, WorkerStandIn):
         sys.exit(NO_WORKER)  # Celery would log any other exception, and carry on.
+
+
+signals.worker_init.connect(_refuse_worker)  # A worker loads its transport before it sends this.

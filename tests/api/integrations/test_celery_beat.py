@@ -29,7 +29,7 @@ def sent_between(schedule: Any, start: datetime, end: datetime) -> list[datetime
     declare_schedules(service, app, ())
     ((endpoint, cron),) = (each for each in service._schedules if each[0].function == "entry")
 
-    sent = []
+    sent: list[datetime] = []
     expression = CronExpression(cron.expression, cron.timezone)
     for tick in expression.ticks(start.timestamp(), end.timestamp()):
         endpoint.handler(datetime.fromtimestamp(tick, UTC))

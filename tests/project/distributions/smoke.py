@@ -280,6 +280,15 @@ def check_fastapi(node: Node) -> None:
         assert client.get("/").json() == 42
 
 
+def check_celery(node: Node) -> None:
+    from celery import Celery
+
+    app = Celery(broker="microos://", backend="microos://")  # The entry points register these.
+    result = app.send_task("shop.work", countdown=3600)
+    assert node.tasks.get(result.id).status().name == "celery.shop.work"
+    assert result.state == "PENDING"
+
+
 def check_channels(node: Node) -> None:
     from asgiref.sync import async_to_sync
 

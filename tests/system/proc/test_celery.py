@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -280,7 +281,7 @@ class TestWithOneChild:
             result.get(TIMEOUT)
         assert site.journal("rank") == ["ID 9", "ID 5", "ID 1"]
         for result, has_expired in ((expired, True), (waiting, False), (unsent, False)):
-            eventually(lambda id=result.id: site.journal(id), "the signal has been sent")
+            eventually(partial(site.journal, result.id), "the signal has been sent")
             assert site.journal(result.id) == [f"task_revoked ID False {has_expired}"]
             assert result.state == "REVOKED"
         assert isinstance(distant.get(TIMEOUT, propagate=False), ChordError)
