@@ -7,6 +7,8 @@
 | `task.noop` | no-op tasks per second, until their results are stored | Celery and taskiq |
 | `task.noop.sequential` | the same, from a producer that awaits each `enqueue` | Celery |
 | `task.def` | the same as `task.noop`, in one child process per core | Celery's prefork pool |
+| `task.celery` | the peer's own Celery application, with `microos://` as its URL | the same |
+| `task.celery.one_machine` | the same, but the worker stores the data itself | the same |
 | `task.commits` | the Raft entries that a lone task costs | 2 |
 | `task.waiting.mb` | the RSS that 100,000 tasks add to the largest daemon | 100 MB |
 | `task.waiting.restarted.mb` | the same, after all daemons were killed and restarted | 100 MB |
@@ -35,6 +37,7 @@ import os
 import shutil
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager
@@ -73,7 +76,9 @@ from import_and_idle import Measurement, cpu_time
 from pydantic import BaseModel
 
 import microos.aio
+import microos.blocking
 from microos._node.admin.client import ControlClient
+from microos.integrations.celery import celery_services
 from tests.support.processes import eventually
 from tests.support.servers.programs import extend_path
 
@@ -92,6 +97,8 @@ CLAIMS = [
     *(Claim("task.noop", "ours", peer, 1) for peer in PEERS),
     Claim("task.noop.sequential", "ours-sequential", "celery-prefork", 1),
     Claim("task.def", "ours-def", "celery-prefork", 1),
+    Claim("task.celery", "bridge", "celery-prefork", 1),
+    Claim("task.celery.one_machine", "bridge-alone", "celery-prefork", 1),
 ]
 
 service = microos.Service("bench")
@@ -193,12 +200,9 @@ async def state_of(seeds: str, id: str) -> str:
 
 
 def celery_task(url: str) -> Any:
-    def noop(argument: dict[str, str]) -> None:
-        pass
-
-    app = import_module("celery").Celery(broker=url, backend=url)
-    app.conf.update(task_acks_late=True, worker_prefetch_multiplier=IN_FLIGHT)
-    return app.task(name="noop")(noop)
+    module = import_module("_celery_app")
+    module.app.conf.update(broker_url=url, result_backend=url)
+    return module.noop
 
 
 def celery_worker(pool: str, url: str) -> None:
@@ -214,6 +218,22 @@ def celery_producer(url: str) -> None:
             result.get(TIMEOUT, interval=0.005)
 
     _harness.serve_rounds_with_threads(run_batch)
+
+
+def bridge_worker(seeds: str, *, stores_data: bool = False) -> None:
+    settings = client_settings(seeds)
+    if stores_data:  # It is the whole cluster, as `microos run` is on one machine.
+        settings = settings.replace(bind=seeds, data_dir=Path("data").absolute())
+    services = celery_services("_celery_app:app", settings)
+    with microos.blocking.open(*services, settings=settings, client=not stores_data) as node:
+        node.wait_ready(TIMEOUT)
+        print("ready", flush=True)
+        threading.Event().wait()
+
+
+def bridge_producer(seeds: str) -> None:
+    with microos.blocking.open(settings=client_settings(seeds), client=True):
+        celery_producer("microos://")
 
 
 async def taskiq_task(url: str, *, is_worker: bool) -> Any:
@@ -251,6 +271,10 @@ PROGRAMS: dict[str, Callable[[str], Any]] = {
     "ours-sequential": partial(our_producer, in_flight=1),
     "ours-def": partial(our_producer, task=blocking_noop),
     "ours-def-worker": partial(our_worker, served=processes),
+    "bridge": bridge_producer,
+    "bridge-worker": bridge_worker,
+    "bridge-alone": bridge_producer,
+    "bridge-alone-worker": partial(bridge_worker, stores_data=True),
     "celery-prefork": celery_producer,
     "celery-prefork-worker": partial(celery_worker, "prefork"),
     "celery-solo": celery_producer,
@@ -288,7 +312,8 @@ def children(pid: int) -> list[int]:
 
 
 def cpu_time_with_children(pid: int) -> float:
-    return sum(map(cpu_time, (pid, *children(pid))))
+    """Include all descendants, because a task's process is the worker's great-grandchild."""
+    return cpu_time(pid) + sum(map(cpu_time_with_children, children(pid)))
 
 
 def largest_memory(pids: list[int], field: str = "VmRSS") -> float:
@@ -366,19 +391,22 @@ def measure_rates(
         seeds, daemons = start_daemons(stack, folder, free_ports(3))
         sides = {}
         workers = []
-        for number, name in enumerate((*PEERS, "ours", "ours-sequential", "ours-def")):
+        ours = ("ours", "ours-sequential", "ours-def", "bridge", "bridge-alone")
+        for number, name in enumerate((*PEERS, *ours)):
             is_measured = name in _harness.sides_of(claims)
             # The sequential producer has no worker of its own.
             if not is_measured and name != "ours":
                 continue
             address = f"redis://{HOST}:{port}/{number}" if name in PEERS else seeds
+            servers = [redis] if name in PEERS else daemons
+            if name == "bridge-alone":
+                address, servers = f"{HOST}:{free_ports(1)[0]}", []
             if f"{name}-worker" in PROGRAMS:
                 server(stack, folder, __file__, f"{name}-worker", address)
                 workers = children(os.getpid())[-1:]
             if not is_measured:
                 continue
             batches = worker(stack, folder, __file__, name, address)
-            servers = [redis] if name in PEERS else daemons
             sides[name] = Producer(batches, [*servers, *workers, children(os.getpid())[-1]])
         found = _harness.measure(claims, sides, rounds, seconds)
     costs = (f"{name} {1e3 * median(side.cpu_per_task[1:]):.2f}" for name, side in sides.items())
