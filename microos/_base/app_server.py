@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import os
 import signal
+import socket
 import sys
 import threading
 import time
@@ -76,10 +77,21 @@ class AppServer:
     """Changes when the server reloads, but not when it recycles a worker. None if unknown."""
     is_web: bool = True
     """Whether it serves a site, which is down from the moment that it is told to stop."""
+    reloads_itself: bool = False
+    """Whether it is a dedicated worker, which executes its command again to reload."""
+    template: socket.socket | None = None
+    """Leads to the copy of such a worker that forks its runners (`_node/startup/dedicated.py`)."""
+    obstacle: str = ""
+    """Why it wasn't safe to fork that copy."""
 
     @property
     def has_workers(self) -> bool:
         return self.pid != os.getpid()
+
+    @property
+    def replaces_workers(self) -> bool:
+        """Whether another worker may follow this one."""
+        return self.has_workers or self.reloads_itself
 
 
 _servers: dict[int, AppServer] = {}

@@ -496,6 +496,18 @@ def working_directory() -> str:
         return ""
 
 
+def initial_environment() -> dict[str, str]:
+    """Return the variables that this program was started with, or else the current ones."""
+    try:
+        entries = os.fsdecode((PROC / "self/environ").read_bytes()).split("\0")
+    except OSError:
+        entries = []
+    # A library such as setproctitle overwrites them with the title, followed by padding.
+    if not entries or not all(entry.find("=") > 0 for entry in entries[:-1]):
+        return dict(os.environ)
+    return dict(entry.split("=", 1) for entry in entries[:-1])
+
+
 def set_process_title(role: str, application: str) -> None:
     """Make `ps` show `microos-ROLE APPLICATION`, and `top` show `ROLE:APPLICATION`.
 
@@ -528,6 +540,19 @@ def stateful_descriptors() -> dict[int, str]:
             if _is_stateful(int(link.name)):
                 found[int(link.name)] = str(link.readlink())
     return found
+
+
+def inherited_descriptors() -> set[int]:
+    """Return the `stateful_descriptors` that this process was started with, as far as we can tell.
+
+    Being inheritable isn't enough, because a C library's own sockets may be too.
+    """
+    parents = open_files(os.getppid()) or set()
+    return {
+        descriptor
+        for descriptor, name in stateful_descriptors().items()
+        if descriptor <= 2 or (name in parents and os.get_inheritable(descriptor))
+    }
 
 
 def _is_stateful(descriptor: int) -> bool:

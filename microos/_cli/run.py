@@ -11,6 +11,7 @@ import atexit
 import gc
 import logging
 import os
+import signal
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -23,12 +24,13 @@ from typing import TYPE_CHECKING, Any
 
 from microos._base.app_server import AppServer, declare_server
 from microos._base.callbacks import do_nothing
+from microos._base.reloading import HELD_SIGNALS, Invocation
 from microos._base.telemetry.log_record import record
 from microos._base.types import Address
 from microos._cli import daemon
 from microos._cli.exits import INTERRUPTED, USAGE, report_error
 from microos._cli.importing import TargetImportError, format_failure, import_target, split_target
-from microos._cli.signals import STOP_SIGNALS, StopRequests
+from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
 from microos._cli.supervisor import (
     EXIT_TIMEOUT,
     Supervisor,
@@ -59,7 +61,8 @@ examples:
   microos run shop.orders:service --client --join 10.0.0.1:7946 --workers 4
 
 On SIGTERM or SIGINT the node finishes its calls, hands its data over and exits.
-A second signal aborts the shutdown.
+A second signal aborts the shutdown. SIGHUP reloads the code and the settings,
+and lets running `def` tasks finish.
 
 exit codes:
   0  clean shutdown
@@ -130,16 +133,27 @@ def _parse_workers(text: str) -> int:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `microos run` and return its exit code."""
+    invocation = Invocation()
     options = parser().parse_intermixed_args(arguments)
     try:
         for target in (*options.targets, *options.middleware):
             split_target(target)  # Reject a malformed target now, rather than in every worker.
-        settings = Settings.load(options.settings, **daemon._settings_from(options))
+        process = _load_process(options)
     except MicroosError as error:
         return report_error(PROGRAM, error)
     if options.print_settings:
-        return daemon.print_settings(PROGRAM, settings)
+        return daemon.print_settings(PROGRAM, process.settings)
 
+    # Skip the garbage collection at exit, which would take longer than stopping the node.
+    atexit.register(gc.freeze)
+    if options.workers is None:
+        return _serve_here(process, invocation)
+    return _supervise(process, options, invocation)
+
+
+def _load_process(options: argparse.Namespace) -> ServiceProcess:
+    """Read the settings, and return the main function of a process that uses them."""
+    settings = Settings.load(options.settings, **daemon._settings_from(options))
     start_logging = partial(
         daemon.start_logging,
         settings,
@@ -147,7 +161,7 @@ def main(arguments: Sequence[str]) -> int:
         as_json=options.json_log,
         level=logging.INFO,
     )
-    process = ServiceProcess(
+    return ServiceProcess(
         options.targets,
         settings,
         start_logging=start_logging,
@@ -155,31 +169,57 @@ def main(arguments: Sequence[str]) -> int:
         middleware=options.middleware,
         http=options.http,
     )
-    # Skip the garbage collection at exit, which would take longer than stopping the node.
-    atexit.register(gc.freeze)
-    if options.workers is None:
-        return process(link=None)  # Serve in this process, without a supervisor.
-    return _supervise(process, options)
 
 
-def _supervise(process: ServiceProcess, options: argparse.Namespace) -> int:
+def _serve_here(process: ServiceProcess, invocation: Invocation) -> int:
+    """Serve in this process, without a supervisor, and start over on SIGHUP."""
+    requests = StopRequests()
+
+    def on_hangup(*_: object) -> None:
+        if not requests.stop:
+            requests.add(signal.SIGTERM if invocation.has_lost_terminal() else signal.SIGHUP)
+
+    def on_imported(services: Sequence[Service]) -> None:
+        from microos._node.startup.dedicated import declare_dedicated_worker
+        from microos.service._service import has_process_tasks
+
+        # Without `def` tasks, the companions would only cost memory.
+        if has_process_tasks(services, process.settings.task):
+            declare_dedicated_worker(
+                services[0].name, lambda: not requests.is_reload, has_process_tasks=True
+            )
+        invocation.collect_children()
+
+    with signal_handlers({signal.SIGHUP: on_hangup}):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_SIGNALS)
+        code = replace(process, requests=requests, on_imported=on_imported)(link=None)
+        if requests.is_reload and code != INTERRUPTED:
+            invocation.repeat()
+    return code
+
+
+def _supervise(process: ServiceProcess, options: argparse.Namespace, invocation: Invocation) -> int:
     """Run `process` in each of the `--workers`, and return the exit code once they have stopped."""
-    if options.http is not None:
-        # All workers accept from one socket, so the health endpoints respond as long as any of them
-        # runs.
-        try:
-            process = replace(process, http=listen(options.http))
-        except MicroosError as error:
-            return report_error(PROGRAM, error)
+    # All workers accept from one socket, so the health endpoints respond while any of them runs.
+    try:
+        listener = None if options.http is None else listen(options.http)
+    except MicroosError as error:
+        return report_error(PROGRAM, error)
 
-    main = partial(_run_worker, process, os.getpid())
-    workers = [Worker(str(number), main) for number in range(1, options.workers + 1)]
+    def workers_for(process: ServiceProcess) -> list[Worker]:
+        main = partial(_run_worker, replace(process, http=listener), os.getpid())
+        return [Worker(str(number), main) for number in range(1, options.workers + 1)]
+
+    def next_workers() -> list[Worker]:
+        invocation.enter_directory()
+        return workers_for(_load_process(options))
+
     # Only the workers write to the log file.
     daemon.start_logging(
         process.settings, daemon.NO_FILE, as_json=options.json_log, level=logging.INFO
     )
     try:
-        return _WorkerPool(workers).run()
+        return _WorkerPool(workers_for(process), next_workers, invocation.has_lost_terminal).run()
     finally:
         uninstall()
 
@@ -203,6 +243,9 @@ class ServiceProcess:
     """Whether sibling processes may be workers that share the data directory."""
     waits_for_schedules: bool = False
     """Whether the process is only ready once its schedules are in force (see `wait_running`)."""
+    requests: StopRequests | None = None
+    """Where the requests to stop arrive if there is no supervisor."""
+    on_imported: Callable[[Sequence[Service]], object] | None = None
 
     def __call__(self, link: WorkerLink | None) -> int:
         self.start_logging()
@@ -230,6 +273,8 @@ class ServiceProcess:
         services = self._import_services()
         middleware = [import_target(target, "a function", callable) for target in self.middleware]
         front_end = self.front_end or choose_front_end(services, middleware)
+        if self.on_imported is not None:
+            self.on_imported(services)
         open_node = opener(
             services,
             seeds=(),
@@ -241,7 +286,7 @@ class ServiceProcess:
         )
         server = daemon.http_server(self.http)
         reporter = _StartupReporter(services, front_end, link, self.waits_for_schedules)
-        stop_requests = StopRequests() if link is None else link.requests
+        stop_requests = (self.requests or StopRequests()) if link is None else link.requests
 
         # `exit_soon` starts a timer that kills the process if application code keeps it alive. It
         # starts on an abort, and otherwise once the node has stopped.
@@ -382,20 +427,52 @@ def _run_with_asyncio(
 
 
 class _WorkerPool(Supervisor):
-    """Keeps workers running, once one of them has shown that the application starts."""
+    """Keeps workers running, once one of them has shown that the application starts.
 
-    def __init__(self, workers: Sequence[Worker]) -> None:
+    Args:
+        next_workers: Returns the workers that replace the current ones in a reload.
+    """
+
+    reloads = True
+
+    def __init__(
+        self,
+        workers: Sequence[Worker],
+        next_workers: Callable[[], list[Worker]] = list,
+        has_lost_terminal: Callable[[], bool] = bool,
+    ) -> None:
         super().__init__(workers)
+        self._next_workers = next_workers
+        self._has_lost_terminal = has_lost_terminal
+        self._serving = list(workers)
+        self._incoming: list[Worker] = []
+        """During a reload, the workers that replace `_serving` once all of them are ready."""
         self._is_known_to_start = False
         """Whether any worker has ever opened its node."""
         self._unready_workers = 0
 
     def on_signal(self, number: int) -> None:
-        if not self.is_stopping:
+        is_hangup = number == signal.SIGHUP
+        if self.is_stopping:
+            if not is_hangup:
+                for worker in self.workers:
+                    worker.stop(command="abort", timeout=EXIT_TIMEOUT + 1.0)
+        elif is_hangup and not self._has_lost_terminal():
+            self._reload()
+        else:
             self._stop()
+
+    def _reload(self) -> None:
+        """Start new workers beside the old ones, which keep serving if the release is broken."""
+        try:
+            workers = self._next_workers()
+        except MicroosError as error:
+            log_node_event(record("error", "worker.failed_to_start", {"reason": str(error)}))
             return
-        for worker in self.workers:
-            worker.stop(command="abort", timeout=EXIT_TIMEOUT + 1.0)
+        for worker in self._incoming:  # They have the code of an earlier reload.
+            worker.stop()
+        self._incoming = workers
+        self.workers += workers
 
     def on_report(self, worker: Worker, event: str, detail: str) -> None:
         if event == "opened":
@@ -410,6 +487,8 @@ class _WorkerPool(Supervisor):
         """Handle a worker's exit. `code` is -N if signal N killed it."""
         if self.is_stopping:
             self._update_exit_code(code)
+        elif worker.is_stopping:
+            pass  # A reload has replaced it.
         elif self._is_known_to_start:
             self._restart(worker, code)
         else:
@@ -442,7 +521,13 @@ class _WorkerPool(Supervisor):
                 sibling.send(record("error", "worker.failed_to_start", fields))
 
     def on_turn(self) -> None:
-        unready = sum(not worker.is_ready for worker in self.workers)
+        if self._incoming and all(worker.is_ready for worker in self._incoming):
+            for worker in self._serving:
+                worker.stop()
+            self._serving, self._incoming = self._incoming, []
+        self.workers = [each for each in self.workers if each.process or not each.is_stopping]
+
+        unready = sum(not worker.is_ready for worker in self._serving)
         if unready != self._unready_workers:
             self._unready_workers = unready
             for worker in self.workers:

@@ -48,9 +48,16 @@ class StopRequests:
         self.callbacks: list[Callable[[], None]] = []
         """Called after each request, possibly from a signal handler."""
 
+    @property
+    def is_reload(self) -> bool:
+        """Whether the node is only stopping so that its command can start again."""
+        return self.stop == "SIGHUP"
+
     def add(self, number: int, *, aborts: bool = False) -> None:
         name = signal.Signals(number).name
-        if aborts or (self.stop and self._aborts_on_repeat):
+        if number != signal.SIGHUP and self.is_reload:
+            self.stop = ""  # The reload becomes a stop, which may still finish gracefully.
+        if aborts or (self.stop and self._aborts_on_repeat and number != signal.SIGHUP):
             self.abort = name
         self.stop = self.stop or name
         for callback in self.callbacks:

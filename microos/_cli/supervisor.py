@@ -40,6 +40,8 @@ from microos.log._output import log_node_event
 RESTART_BACKOFF = Backoff(0.5, 30.0)
 """The delay before a restart, which resets once a worker has run for as long as the maximum."""
 
+SUPERVISOR_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP)
+
 EXIT_TIMEOUT = 5.0
 """Seconds that a process gets to exit after its node has stopped or its shutdown was aborted."""
 
@@ -116,7 +118,8 @@ def _run_worker(
 
     for number in STOP_SIGNALS:  # Until it serves, a worker has nothing to clean up.
         signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # `Supervisor._start` blocked them.
+    signal.signal(signal.SIGHUP, lambda *_: None)  # That is meant for the supervisor.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SUPERVISOR_SIGNALS)  # `_start` has blocked them.
 
     link = WorkerLink(control)
     threading.Thread(target=link.listen, name="microos-supervisor", daemon=True).start()
@@ -219,6 +222,8 @@ class Supervisor:
     """An event loop over worker processes. Subclasses decide what to do about each event."""
 
     captures_output = False
+    reloads = False
+    """Whether SIGHUP is wanted even under `nohup`, because it isn't a request to stop."""
 
     def __init__(self, workers: Sequence[Worker]) -> None:
         self.workers = list(workers)
@@ -229,7 +234,7 @@ class Supervisor:
         os.set_blocking(self._waker, False)
 
     def on_signal(self, number: int) -> None:
-        """Handle a request to stop."""
+        """Handle a request to stop, or SIGHUP."""
 
     def on_report(self, worker: Worker, event: str, detail: str) -> None:
         """Handle a message from a worker."""
@@ -252,8 +257,11 @@ class Supervisor:
         """Supervise the workers until all of them have stopped, and return the exit code."""
         _start_children_with_safe_path()
         # Starting the tracker unblocks the signals, so it must not be left to the first worker.
+        # It inherits our mask, and so survives a SIGHUP to the process group.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
         resource_tracker.ensure_running()
         with self._receiving_signals():
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
             while not self.is_stopping or any(each.process for each in self.workers):
                 self._turn()
         return self.exit_code
@@ -263,7 +271,7 @@ class Supervisor:
         # SIGCHLD only has to wake the loop, but the wakeup descriptor requires a handler for that.
         handlers: dict[int, Any] = {signal.SIGCHLD: lambda *_: None}
         stop_signals = list(STOP_SIGNALS)
-        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` has it ignored.
+        if self.reloads or signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
             stop_signals.append(signal.SIGHUP)
         for number in stop_signals:
             handlers[number] = lambda number, _: self._signals.append(number)
@@ -330,7 +338,7 @@ class Supervisor:
         )
 
         # The worker inherits the mask, so an early Ctrl-C can't interrupt its imports.
-        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, SUPERVISOR_SIGNALS)
         try:
             process.start()
         finally:

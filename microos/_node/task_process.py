@@ -98,7 +98,7 @@ from microos.task._child_messages import (
 )
 from microos.task._context import AppOrigin, task_caller
 from microos.task._current import running_attempt
-from microos.task._fork_server import obstacle_to_forking, serve_forks
+from microos.task._fork_server import OPENS_NODE, obstacle_to_forking, serve_forks
 from microos.task._function import BoundTask, task_modules
 from microos.task._importability import MAIN_MODULES, resolve
 from microos.task._keeper import fork_under_keeper
@@ -129,7 +129,7 @@ def run_fork_server(channel: int) -> NoReturn:
         exit_now(0)
 
     def give_up() -> NoReturn:
-        parent.send(ForkServerLoaded("importing the application opens a node"))
+        parent.send(ForkServerLoaded(OPENS_NODE))
         exit_now(0)
 
     own_descriptors = platform.stateful_descriptors()  # Any later ones are the application's.
@@ -679,7 +679,10 @@ def _prepare_imports(application: ChildApplication) -> None:
     """Set up Django, and restore the worker's paths and `__main__` as `multiprocessing` does."""
     if application.uses_django:
         sys.argv = list(application.preparation["sys_argv"])  # type: ignore[call-overload]
-        import_module("django").setup()
+        # A dedicated worker's runner is set up already, and would lose the log handlers that apps
+        # have added.
+        if not import_module("django.apps").apps.ready:
+            import_module("django").setup()
         if project := sys.modules.get("microos.integrations.django._project"):
             project.import_project()
     if any(key.startswith("init_main") for key in application.preparation):

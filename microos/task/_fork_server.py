@@ -29,6 +29,9 @@ FORK_TIMEOUT = 10.0
 DESCRIPTORS_MAX = 3
 """The child's channel, its keeper's lifeline, and the worker's registration."""
 
+OPENS_NODE = "importing the application opens a node"
+"""An obstacle to forking that only the caller can see."""
+
 
 def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
     """Return why copies of this process would be unsafe, or an empty string.

@@ -55,7 +55,7 @@ class ChildLauncher:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._application = application
-        self._should_fork = platform.can_fork_application()
+        self._should_fork = True
         self._server: socket.socket | None = None
         self._loading: trio.Event | None = None
         """Exists while a fork server is loading the application, and is set afterward."""
@@ -69,12 +69,14 @@ class ChildLauncher:
 
     def stop_forking(self, obstacle: str) -> None:
         self._should_fork = False
-        log_event(self._kernel.runtime.observe, "info", "task.children_spawned", reason=obstacle)
+        log_event(self._kernel.runtime.observe, "warning", "task.children_spawned", reason=obstacle)
 
     async def launch(self, descriptors: Sequence[int]) -> ChildFailed | None:
         """Start a keeper and its child, or return why not. If this is cancelled, neither exists."""
         if self._try_fork(descriptors):
             return None
+        if self._should_fork and not platform.can_fork_application():
+            self.stop_forking("forking is only safe on Linux")
         if self._should_fork and self._loading is None:
             self._loading = trio.Event()
             self._kernel.tasks.spawn(partial(self._run_server, self._loading))
@@ -96,6 +98,10 @@ class ChildLauncher:
             socket.send_fds(self._server, [b"f"], descriptors)
         except ConnectionError:
             self._server = None
+            observe = self._kernel.runtime.observe
+            log_event(
+                observe, "warning", "task.imported_again", reason="the fork server has exited"
+            )
         return self._server is not None
 
     async def _run_server(self, loaded: trio.Event) -> None:

@@ -216,7 +216,9 @@ class CompanionLifetime:
 def _is_upgrade(own: WorkerRegistration, users: Sequence[WorkerRegistration]) -> bool:
     """Return whether a new server is taking our server's place, as after gunicorn's SIGUSR2."""
     neighbors = [each for each in users if each.pid_namespace == own.pid_namespace]
-    return any(each.is_supervised and each.server != own.server for each in neighbors)
+    # A dedicated worker beside a site is no such server, and neither is that site.
+    sites = [each for each in neighbors if each.is_web and each.is_supervised]
+    return own.is_web and any(each.server != own.server for each in sites)
 
 
 def _delays(user: WorkerRegistration, server: str) -> bool:

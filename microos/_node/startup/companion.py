@@ -67,6 +67,7 @@ class Companion:
         name: Distinguishes it from the directory's other companions.
         application: Its name in `ps`.
         server_pid: The main process of this worker's server, if it has one.
+        fork: Has it forked with these descriptors, or returns false if it must be spawned.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class Companion:
         main: CompanionMain,
         environment: Mapping[str, str],
         server_pid: int | None,
+        fork: Callable[[list[int]], bool] | None = None,
     ) -> None:
         self._lock_path = lock_path(directory, name)
         self._name = name
@@ -84,6 +86,7 @@ class Companion:
         self._main = main
         self._environment = environment
         self._server_pid = server_pid
+        self._fork = fork
 
     async def start(self) -> None:
         """Start the companion and wait for it, unless it is running or another worker is faster.
@@ -107,7 +110,7 @@ class Companion:
                 fcntl.flock(lock.number, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return
-            channel = self._spawn(lock.number)
+            channel = self._launch(lock.number)
 
         with channel, channel.makefile("rb") as responses:
             # A symlink such as `current` may lead to another release by the time of a late import.
@@ -119,32 +122,36 @@ class Companion:
         if error is not None:
             raise error
 
-    def _spawn(self, lock: int) -> socket.socket:
-        arguments = [f"microos-{self._name}", self._application, str(lock)]
-        command = [*python_command(), "-c", BOOTSTRAP, *arguments]
+    def _launch(self, lock: int) -> socket.socket:
         ours, theirs = socket.socketpair()
         for end in (ours, theirs):
             end.setblocking(True)  # The application may have set a default timeout.
             close_in_children(end, socket.socket.close)
+        try:
+            with theirs:
+                if self._fork is None or not self._fork([theirs.fileno(), lock]):
+                    self._spawn(theirs.fileno(), lock)
+        except BaseException:
+            ours.close()
+            raise
+        return ours
 
+    def _spawn(self, channel: int, lock: int) -> None:
+        arguments = [f"microos-{self._name}", self._application, str(lock)]
+        command = [*python_command(), "-c", BOOTSTRAP, *arguments]
         # The companion inherits this thread's mask, so no signal kills it before it has handlers.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, SERVER_SIGNALS)
         try:
             process = subprocess.Popen(
                 command,
-                stdin=theirs.fileno(),
+                stdin=channel,
                 pass_fds=[lock],
                 env=self._environment,
                 process_group=None if self._shares_group_with_server() else 0,
             )
-        except BaseException:
-            ours.close()
-            raise
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            theirs.close()
         threading.Thread(target=process.wait, name="microos-reaper", daemon=True).start()
-        return ours
 
     def _shares_group_with_server(self) -> bool:
         """Killing the server's process group should include the companion, but not a worker's."""
@@ -249,10 +256,14 @@ async def wait_for_end(
 
 
 def main() -> None:
-    """Run the companion that the worker describes."""
     name, application, descriptor = sys.argv[1:]
-    platform.set_process_title(name.split("-")[1], application)
-    lock = UninheritedFile.adopt(int(descriptor))  # noqa: F841 - it is held until the exit
+    run_companion(name.split("-")[1], application, int(descriptor))
+
+
+def run_companion(role: str, application: str, lock_descriptor: int) -> None:
+    """Run the companion that the worker describes on standard input, and exit."""
+    platform.set_process_title(role, application)
+    lock = UninheritedFile.adopt(lock_descriptor)  # noqa: F841 - it is held until the exit
     # Unlike `SIG_IGN`, a handler isn't inherited by the programs that this process runs.
     for number in SERVER_SIGNALS:
         signal.signal(number, lambda *_: None)

@@ -161,7 +161,7 @@ def opener(
     sentry.remember_scope()
 
     server = None if is_daemon else current_server()
-    is_disposable = chosen.agent or (server is not None and server.has_workers)
+    is_disposable = chosen.agent or (server is not None and server.replaces_workers)
     plan = NodePlan(
         settings=chosen,
         observe=make_observer(observe, logs_neighbors=is_daemon),

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -83,6 +84,8 @@ class RunnerUser:
         self._registry = plan.registry
         self._server_pid = None if server is None else server.pid
         self._generation = None if server is None else server.generation
+        self._template = None if server is None else server.template
+        self._obstacle = "" if server is None else server.obstacle
         self._environment = dict(os.environ)
         self._origins = _served_modules(uses_django=self._pool.application.uses_django)
         self._name = ""
@@ -207,8 +210,23 @@ class RunnerUser:
                     setup.main,
                     self._environment,
                     self._server_pid,
+                    self._try_fork,
                 )
                 await runner.start()
+                if self._obstacle:
+                    observe = self._kernel.runtime.observe
+                    log_event(observe, "warning", "task.imported_again", reason=self._obstacle)
+
+    def _try_fork(self, descriptors: list[int]) -> bool:
+        """Ask a dedicated worker's template for a runner, and return whether there was one."""
+        if self._template is None:
+            return False
+        try:
+            socket.send_fds(self._template, [b"f"], descriptors)
+        except ConnectionError:
+            self._obstacle = "the template process has exited"
+            return False
+        return True
 
     async def _finish_starting(self, deadline: float) -> None:
         """Nobody could wait for a runner to exit before it has registered."""

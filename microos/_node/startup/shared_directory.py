@@ -189,8 +189,8 @@ def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistr
     bind, _ = port_ranges(settings)
     if server is not None and server.has_workers:
         parent: int | None = server.pid
-    elif settings.agent:
-        parent = parent_server() or os.getpid()  # An agent needs a directory even without a server.
+    elif settings.agent or plan.wants_runner:
+        parent = parent_server() or os.getpid()  # Companions need a directory in any case.
     elif settings.seeds and not bind.first:  # Port 0 stands for any free port.
         parent = None  # The seeds connect them, and they don't compete for ports.
     else:
@@ -216,7 +216,7 @@ def _registration(plan: NodePlan, server: AppServer | None) -> WorkerRegistratio
         services=tuple(sorted(service.name for service in plan.services)),
         role="script" if is_script else "worker",
         server=server_id(server_pid),
-        is_supervised=server_pid != os.getpid(),
+        is_supervised=server is not None and server.replaces_workers,
         is_web=plan.web_server is not None,
         # A script counts as its own server. Its agent inherits its output, so if the agent outlived
         # it, a pipeline such as `script | cat` would hang.
@@ -350,6 +350,6 @@ async def _warn_if_outdated(
 
 
 async def _is_stopping(server: AppServer | None, registry: SiblingRegistry) -> bool:
-    if server is None or not server.has_workers:
+    if server is None or not server.replaces_workers:
         return True  # Nothing would replace this process.
     return await trio.to_thread.run_sync(server.is_stopping, registry.recent_pids)

@@ -12,7 +12,7 @@ from microos._kernel.workers.lifetime import CompanionLifetime
 from microos._kernel.workers.registry import Registrations, WorkerRegistration
 
 WORKER = WorkerRegistration(
-    2, "", "", (), (), server="old", is_supervised=True, ends_with_server=True
+    2, "", "", (), (), server="old", is_supervised=True, is_web=True, ends_with_server=True
 )
 LAST_WORKER = replace(WORKER, phase="dismissing", grace_used=10.0)
 
@@ -57,6 +57,7 @@ async def test_a_companion_stays_for_its_servers_successor_but_not_for_another_c
 
     assert (await watch(LAST_WORKER, successor))[0] == ""
     assert (await watch(LAST_WORKER, replace(successor, pid_namespace="other")))[0] == "unused"
+    assert (await watch(LAST_WORKER, replace(successor, is_web=False)))[0] == "unused"
 
 
 async def test_only_a_web_server_hurries_the_tasks(autojump_clock: object) -> None:

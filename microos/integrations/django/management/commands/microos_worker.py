@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
+from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from microos._base.app_server import AppServer, declare_server
+from microos._base.reloading import HELD_SIGNALS, Invocation
+from microos._node.startup.dedicated import declare_dedicated_worker
 from microos.errors import MicroosError
-from microos.integrations.django._node import project_node
+from microos.integrations.django._node import all_services, project_node
+from microos.integrations.django._project import project_options
+from microos.service._service import has_process_tasks
 
 
 class Command(BaseCommand):  # type: ignore[misc]
     help = (
         "Run the project's tasks, schedules and handlers until the process is stopped. On SIGTERM "
-        "or SIGINT, running tasks get time to finish. A second signal aborts the shutdown."
+        "or SIGINT, running tasks get time to finish. A second signal aborts the shutdown. "
+        "SIGHUP reloads the code, and lets running tasks finish."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -29,25 +33,52 @@ class Command(BaseCommand):  # type: ignore[misc]
         )
 
     def handle(self, *arguments: Any, **options: Any) -> None:
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+        self._invocation = Invocation()
+        self._request = ""  # It becomes "stop" or "reload", and a reload can become a stop.
+        signal.signal(signal.SIGHUP, self._on_hangup)
+        signal.signal(signal.SIGTERM, self._on_stop)
+        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # A shell's `&` has it ignored.
+            signal.signal(signal.SIGINT, self._on_stop)
         if options["tasks"] is not None:
             # The node loads the project's settings when it opens, and variables take precedence.
             os.environ["MICROOS_TASK__ONLY"] = options["tasks"]
-        # As a server, it leaves the data to the agent, so that the site doesn't depend on it.
-        declare_server(AppServer(os.getpid(), is_web=False))
-        project_node._serve(has_project_services=True)
         try:
-            self._serve()
+            with suppress(_Interrupted):
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_SIGNALS)
+                self._serve()
         except MicroosError as error:
             raise CommandError(str(error)) from error
-        except KeyboardInterrupt:
-            pass
+        if self._request == "reload":
+            self._invocation.repeat()
 
     def _serve(self) -> None:
         try:
+            project_node._serve(has_project_services=True)
+            services = all_services()
+            declare_dedicated_worker(
+                services[0].name,
+                is_stopping=lambda: self._request != "reload",
+                has_process_tasks=has_process_tasks(services, project_options().settings.task),
+            )
+            self._invocation.collect_children()
             project_node.wait_ready()
             self.stdout.write(f"Worker {project_node.name} is ready.")
             self.stdout.flush()
             threading.Event().wait()
         finally:
             project_node.close()
+
+    def _on_hangup(self, *_: object) -> None:
+        if not self._request:
+            self._request = "stop" if self._invocation.has_lost_terminal() else "reload"
+            raise _Interrupted(0)
+
+    def _on_stop(self, *_: object) -> None:
+        previous, self._request = self._request, "stop"
+        # If the node is closing already, the exception aborts that. A reload only becomes a stop.
+        if previous != "reload":
+            raise _Interrupted(0)
+
+
+class _Interrupted(SystemExit):
+    """Unlike the application's own `sys.exit`, this isn't a failure."""

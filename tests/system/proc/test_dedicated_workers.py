@@ -1,0 +1,237 @@
+"""Dedicated workers, which hold their application once, and reload on SIGHUP as servers do."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from microos._base import platform
+from microos._kernel.workers.siblings import live_processes
+from tests.api.integrations.sites import Site
+from tests.support.environments import environment_with
+from tests.support.processes import TIMEOUT, eventually
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.linux("a fork server")]
+
+DJANGO = "python -m django microos_worker"
+RUN = "microos run mysite.tasks:shop"
+SUPERVISED = f"{RUN} --workers 1"
+
+SETTINGS = """
+SECRET_KEY, ROOT_URLCONF = "x" * 50, "mysite.urls"
+INSTALLED_APPS = ["microos.integrations.django", "mysite"]
+"""
+
+TASKS = """
+import json, logging, os, pathlib, time
+import microos
+
+ROOT = pathlib.Path(os.environ["ROOT"])
+RELEASE = os.environ.setdefault("RELEASE", "{release}")  # As from a `.env` file.
+imported_in = os.getpid()
+shop = microos.Service("shop")
+logger = logging.getLogger("shop")
+logger.addHandler(logging.FileHandler(ROOT / "shop.log"))
+
+@shop.task(backoff=0)
+def work(name: str) -> None:
+    with open(ROOT / f"{{name}}.attempts", "a") as file:
+        print(json.dumps(dict(release=RELEASE, imported_in=imported_in)), file=file)
+    while (ROOT / f"{{name}}.hold").exists():
+        time.sleep(0.05)
+    logger.warning("finished %s", name)
+    (ROOT / f"{{name}}.finished").touch()
+
+@shop.task(executor="thread")
+def in_thread(name: str) -> None:
+    work(name)
+"""
+
+ENQUEUE = """
+import sys, microos.blocking, mysite.tasks
+with microos.blocking.open(client=True) as node:
+    node.tasks.enqueue(getattr(mysite.tasks, sys.argv[1]), sys.argv[2], timeout=60)
+"""
+
+
+class Deployment(Site):
+    """Releases behind the symlink `current`, which is the working directory."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        super().__init__(root, environment_with("microos[cli,django]", "gunicorn"))
+        self.path = root / "current"
+        self.variables |= {
+            "ROOT": str(root),
+            "PWD": str(self.path),
+            "DJANGO_SETTINGS_MODULE": "mysite.settings",
+            "MICROOS_DATA_DIR": str(root / "data"),
+            "MICROOS_TASK__PROCESSES": "2",
+        }
+        self.deploy("one")
+
+    def deploy(self, release: str, extra: str = "") -> None:
+        (self.root / release).mkdir()
+        self.path.unlink(missing_ok=True)
+        self.path.symlink_to(release)
+        files = {"__init__": "", "urls": "urlpatterns = []", "settings": SETTINGS}
+        files["tasks"] = TASKS.format(release=release) + extra
+        self.write({f"mysite/{name}.py": text for name, text in files.items()})
+        self.write({"enqueue.py": ENQUEUE})
+
+    def start_worker(self, command: str) -> subprocess.Popen[bytes]:
+        worker = self.start(command)
+        self.wait_for_log("task.runner_started" if command != DJANGO else "is ready")
+        return worker
+
+    def wait_for_log(self, text: str, count: int = 1) -> None:
+        eventually(lambda: self.log.count(text) >= count, f"the log says {text!r}")
+
+    def attempts(self, name: str) -> list[Any]:
+        path = self.root / f"{name}.attempts"
+        return [*map(json.loads, path.read_text().splitlines())] if path.exists() else []
+
+    def begin(self, name: str, function: str = "work") -> Any:
+        (self.root / f"{name}.hold").touch()
+        self.run(f"python enqueue.py {function} {name}")
+        return eventually(lambda: self.attempts(name), f"{name} has started")[0]
+
+    def finish(self, name: str) -> None:
+        (self.root / f"{name}.hold").unlink()
+        eventually((self.root / f"{name}.finished").exists, f"{name} has finished")
+        assert len(self.attempts(name)) == 1
+
+    def processes(self, role: str) -> list[Any]:
+        return [each for each in live_processes(self.root / "data") if each.role == role]
+
+    def has_one_new_runner(self, old: str) -> bool:
+        """Return whether a reload has ended, so that only its runner takes tasks."""
+        names = [each.runner for each in self.processes("runner") if each.runner]
+        return len(names) == 1 and names != [old]
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Deployment]:
+    with closing(Deployment(tmp_path)) as site:
+        yield site
+        for process in live_processes(tmp_path / "data"):  # Some have process groups of their own.
+            os.kill(process.pid, signal.SIGKILL)
+    print(site.log)
+
+
+@pytest.mark.parametrize("command", [DJANGO, RUN])
+def test_tasks_share_the_workers_application_even_after_a_crash(
+    command: str, site: Deployment
+) -> None:
+    worker = site.start_worker(command)
+    assert site.begin("first")["imported_in"] == worker.pid
+
+    os.kill(site.processes("runner")[0].pid, signal.SIGKILL)
+
+    eventually(lambda: len(site.attempts("first")) == 2, "it starts over")
+    assert site.attempts("first")[1]["imported_in"] == worker.pid
+    assert "imported_again" not in site.log
+    assert "children_spawned" not in site.log
+
+
+@pytest.mark.parametrize("command", [DJANGO, RUN, SUPERVISED])
+def test_sighup_to_the_group_loads_the_next_release_while_tasks_continue(
+    command: str, site: Deployment
+) -> None:
+    site.variables["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "0.5"
+    worker = site.start_worker(command)
+    site.begin("long")
+
+    for release in ("two", "three"):
+        [old] = [each.runner for each in site.processes("runner") if each.runner]
+        site.deploy(release)
+        (site.root / "shop.log").rename(site.root / f"before-{release}.log")
+        os.killpg(worker.pid, signal.SIGHUP)
+        eventually(lambda old=old: site.has_one_new_runner(old), "it has reloaded")  # type: ignore[misc]
+
+        assert site.begin(release)["release"] == release
+        site.finish(release)
+        assert f"finished {release}" in (site.root / "shop.log").read_text()
+
+    site.finish("long")
+    site.stop(worker)
+    assert worker.returncode == 0
+    assert not live_processes(site.root / "data")
+    assert "Traceback" not in site.log
+    assert "Warning" not in site.log
+
+
+@pytest.mark.parametrize("command", [DJANGO, RUN])
+def test_sigterm_turns_a_reload_into_a_graceful_stop(command: str, site: Deployment) -> None:
+    worker = site.start_worker(command)
+    site.begin("slow", "in_thread")
+    worker.send_signal(signal.SIGHUP)
+    eventually(lambda: site.processes("worker")[0].phase == "stopping", "the node is closing")
+
+    worker.send_signal(signal.SIGHUP)
+    worker.terminate()
+
+    site.finish("slow")
+    assert worker.wait(TIMEOUT) == 0
+    assert not live_processes(site.root / "data")
+
+
+def test_supervised_workers_outlast_a_broken_release(site: Deployment) -> None:
+    supervisor = site.start_worker(SUPERVISED)
+    [old] = site.processes("worker")
+
+    site.deploy("two", "raise RuntimeError('broken')")
+    supervisor.send_signal(signal.SIGHUP)
+    site.wait_for_log("worker.exited")
+
+    assert [each.pid for each in site.processes("worker")] == [old.pid]
+    site.deploy("three")
+    supervisor.send_signal(signal.SIGHUP)
+    eventually(lambda: platform.process_info(old.pid) is None, "the old worker has exited")
+
+
+@pytest.mark.parametrize("command", [DJANGO, RUN, SUPERVISED])
+def test_closing_the_terminal_stops_a_worker(command: str, site: Deployment) -> None:
+    emulator, terminal = pty.openpty()
+    worker = site.start(f"{command} < {os.ttyname(terminal)}")
+    eventually(lambda: site.processes("runner"), "it has started")
+
+    os.close(terminal)
+    os.close(emulator)
+    worker.send_signal(signal.SIGHUP)
+
+    assert worker.wait(TIMEOUT) == 0
+
+
+@pytest.mark.parametrize(
+    ("code", "cause"),
+    [
+        (
+            "import threading\nthreading.Thread(None, time.sleep, 'poller', [999], daemon=True).start()",
+            "poller",
+        ),
+        ("prices = open(__file__)", "tasks.py"),
+    ],
+)
+def test_an_obstacle_to_forking_is_a_warning_that_names_it(
+    code: str, cause: str, site: Deployment
+) -> None:
+    site.deploy("two", code)
+    worker = site.start_worker(RUN)
+
+    assert site.begin("task")["imported_in"] != worker.pid
+
+    for event in ("task.imported_again", "task.children_spawned"):
+        site.wait_for_log(event)
+        [line] = [each for each in site.log.splitlines() if event in each]
+        assert "warning" in line.lower()
+        assert cause in line
