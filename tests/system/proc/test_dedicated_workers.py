@@ -177,12 +177,28 @@ def test_sigterm_turns_a_reload_into_a_graceful_stop(command: str, site: Deploym
     worker.send_signal(signal.SIGHUP)
     eventually(lambda: site.processes("worker")[0].phase == "stopping", "the node is closing")
 
-    worker.send_signal(signal.SIGHUP)
     worker.terminate()
+    worker.send_signal(signal.SIGHUP)  # This neither aborts the stop nor undoes it.
 
     site.finish("slow")
     assert worker.wait(TIMEOUT) == 0
     assert not live_processes(site.root / "data")
+
+
+def test_a_worker_that_has_used_the_cache_on_import_still_forks(site: Deployment) -> None:
+    site.deploy("two", "from microos.integrations.django import node\nnode.wait_ready()")
+
+    worker = site.start_worker(DJANGO)
+
+    eventually(lambda: site.processes("runner"), "the runner has started")
+    [template] = [
+        each.pid
+        for each in platform.child_processes(worker.pid)
+        if Path(f"/proc/{each.pid}/comm").read_text().startswith("template")
+    ]
+    assert [each.pid for each in platform.child_processes(template)] == [
+        each.pid for each in site.processes("runner")
+    ]
 
 
 def test_supervised_workers_outlast_a_broken_release(site: Deployment) -> None:
