@@ -47,7 +47,7 @@ from microos._node.task_process import (
 from microos.discovery._eligibility import Standing
 from microos.log._forwarding import reopen_moved_logs
 from microos.log._output import pause_log_threads, resume_log_threads
-from microos.task._fork_server import OPENS_NODE, obstacle_to_forking
+from microos.task._fork_server import obstacle_to_forking
 from microos.task._function import task_modules
 from microos.task._main_thread import flush_output
 from microos.task._process_pool import ProcessPool
@@ -105,8 +105,6 @@ def _load(setup: RunnerSetup, nodes: ChildNodes) -> _Loading:
         return _Loading(error=describe_failure(error).error)
     if not platform.can_fork_application():
         return _Loading(application=loaded)
-    if nodes.early_boots:
-        return _Loading(obstacle=OPENS_NODE, application=loaded)
     pause_log_threads()
     if obstacle := obstacle_to_forking(own_descriptors):
         return _Loading(obstacle=obstacle, application=loaded)

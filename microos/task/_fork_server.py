@@ -30,7 +30,6 @@ DESCRIPTORS_MAX = 3
 """The child's channel, its keeper's lifeline, and the worker's registration."""
 
 OPENS_NODE = "importing the application opens a node"
-"""An obstacle to forking that only the caller can see."""
 
 
 def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
@@ -40,7 +39,10 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
         own_descriptors: The `stateful_descriptors` from before the application was imported.
     """
     if threading.active_count() > 1:
-        return f"importing the application starts the thread {threading.enumerate()[-1].name!r}"
+        name = threading.enumerate()[-1].name
+        if name.startswith("microos"):
+            return OPENS_NODE
+        return f"importing the application starts the thread {name!r}"
     if not _survives_fork():
         return "one of the application's `os.register_at_fork` hooks hangs"
     # We count after that fork, before which libraries such as NumPy's OpenBLAS stop their threads.

@@ -10,6 +10,7 @@ all a listening socket. `_kernel/workers/lifetime.py` decides when it stops.
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import gc
 import os
@@ -60,6 +61,28 @@ CompanionMain = Callable[[Callable[[], object]], None]
 """Runs in the companion, and calls its argument once it has started. It must be picklable."""
 
 
+class Lifeline:
+    """Takes the latest companion down with this process, unless it exits or reloads in good order.
+
+    That companion keeps its socket, and kills itself if the stream ends without a parting byte.
+    """
+
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+        atexit.register(self._release)
+
+    def hold(self, channel: socket.socket) -> None:
+        self._release()
+        self._socket = channel.dup()
+        channel.setblocking(True)  # `dup` has applied any default timeout to both.
+        close_in_children(self._socket, socket.socket.close)
+
+    def _release(self) -> None:
+        if self._socket is not None:
+            with suppress(OSError), self._socket:  # The companion has exited.
+                self._socket.send(b"r")
+
+
 class Companion:
     """One of a directory's companions, as a worker sees it.
 
@@ -68,6 +91,7 @@ class Companion:
         application: Its name in `ps`.
         server_pid: The main process of this worker's server, if it has one.
         fork: Has it forked with these descriptors, or returns false if it must be spawned.
+        lifeline: Makes it die if this process is killed.
     """
 
     def __init__(
@@ -79,6 +103,7 @@ class Companion:
         environment: Mapping[str, str],
         server_pid: int | None,
         fork: Callable[[list[int]], bool] | None = None,
+        lifeline: Lifeline | None = None,
     ) -> None:
         self._lock_path = lock_path(directory, name)
         self._name = name
@@ -87,6 +112,7 @@ class Companion:
         self._environment = environment
         self._server_pid = server_pid
         self._fork = fork
+        self._lifeline = lifeline
 
     async def start(self) -> None:
         """Start the companion and wait for it, unless it is running or another worker is faster.
@@ -115,9 +141,11 @@ class Companion:
         with channel, channel.makefile("rb") as responses:
             # A symlink such as `current` may lead to another release by the time of a late import.
             paths = [os.path.realpath(each) if os.path.exists(each) else each for each in sys.path]
-            messages = (paths, microos_version(), self._main)
+            messages = (paths, microos_version(), self._lifeline is not None, self._main)
             with suppress(BrokenPipeError):  # It has given up early, and its response says why.
                 channel.sendall(b"".join(map(pickle.dumps, messages)))
+            if self._lifeline is not None:
+                self._lifeline.hold(channel)
             error = pickle.load(responses)
         if error is not None:
             raise error
@@ -200,6 +228,7 @@ class _Starter:
     def __init__(self) -> None:
         self._socket = socket.socket(fileno=os.dup(0))
         close_in_children(self._socket, socket.socket.close)
+        self._has_lifeline = False
 
     def receive_main(self) -> CompanionMain:
         """Read the function that this companion should run, and then detach standard input."""
@@ -211,6 +240,7 @@ class _Starter:
                     "installed since; stop the server and start it again"
                 ]
             )
+        self._has_lifeline = pickle.load(sys.stdin.buffer)
         run: CompanionMain = pickle.load(sys.stdin.buffer)
         with open(os.devnull) as nothing:
             os.dup2(nothing.fileno(), 0)
@@ -220,9 +250,20 @@ class _Starter:
         """Send the outcome of the startup, and return whether the worker was still waiting."""
         signal.alarm(0)
         with self._socket, suppress(OSError):
+            if self._has_lifeline and error is None:
+                watch = partial(_die_unless_released, self._socket.dup())
+                threading.Thread(target=watch, name="microos-lifeline", daemon=True).start()
             self._socket.sendall(pickle.dumps(error))
             return True
         return False
+
+
+def _die_unless_released(lifeline: socket.socket) -> None:
+    lifeline.setblocking(True)  # The application may have set a default timeout.
+    with lifeline, suppress(OSError):
+        if lifeline.recv(1):
+            return
+    os._exit(0)  # The keepers then kill the tasks.
 
 
 async def wait_for_end(

@@ -34,7 +34,7 @@ from microos._kernel.workers.registry import WorkerRegistration
 from microos._kernel.workers.sharing import RETRY_DELAY, START_BACKOFF
 from microos._kernel.workers.siblings import live_processes
 from microos._node.features import Features
-from microos._node.startup.companion import Companion, kill_if_hung
+from microos._node.startup.companion import Companion, Lifeline, kill_if_hung
 from microos._node.startup.host import NodePlan
 from microos.errors import MicroosError
 from microos.log._output import ConsoleSetup, console_setup
@@ -86,6 +86,8 @@ class RunnerUser:
         self._generation = None if server is None else server.generation
         self._template = None if server is None else server.template
         self._obstacle = "" if server is None else server.obstacle
+        # Whoever kills a dedicated worker means its tasks too, and no server would replace it.
+        self._lifeline = Lifeline() if server is not None and server.reloads_itself else None
         self._environment = dict(os.environ)
         self._origins = _served_modules(uses_django=self._pool.application.uses_django)
         self._name = ""
@@ -211,6 +213,7 @@ class RunnerUser:
                     self._environment,
                     self._server_pid,
                     self._try_fork,
+                    self._lifeline,
                 )
                 await runner.start()
                 if self._obstacle:

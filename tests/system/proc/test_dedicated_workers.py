@@ -185,20 +185,37 @@ def test_sigterm_turns_a_reload_into_a_graceful_stop(command: str, site: Deploym
     assert not live_processes(site.root / "data")
 
 
-def test_a_worker_that_has_used_the_cache_on_import_still_forks(site: Deployment) -> None:
+def test_a_worker_that_uses_its_node_on_import_says_so(site: Deployment) -> None:
     site.deploy("two", "from microos.integrations.django import node\nnode.wait_ready()")
 
-    worker = site.start_worker(DJANGO)
+    site.start_worker(DJANGO)
 
-    eventually(lambda: site.processes("runner"), "the runner has started")
-    [template] = [
-        each.pid
-        for each in platform.child_processes(worker.pid)
-        if Path(f"/proc/{each.pid}/comm").read_text().startswith("template")
-    ]
-    assert [each.pid for each in platform.child_processes(template)] == [
-        each.pid for each in site.processes("runner")
-    ]
+    for event in ("task.imported_again", "task.children_spawned"):
+        site.wait_for_log(f'{event} reason="importing the application opens a node"')
+
+
+def test_a_killed_worker_takes_its_tasks_along(site: Deployment) -> None:
+    site.variables["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "300"
+    worker = site.start_worker(DJANGO)
+    site.begin("task")
+
+    worker.kill()
+
+    eventually(lambda: not site.processes("runner"), "the runner and its children are gone")
+
+
+@pytest.mark.parametrize("command", [DJANGO, RUN])
+def test_a_broken_release_fails_the_command_but_lets_its_tasks_finish(
+    command: str, site: Deployment
+) -> None:
+    worker = site.start_worker(command)
+    site.begin("task")
+    site.deploy("two", "raise RuntimeError('broken')")
+
+    worker.send_signal(signal.SIGHUP)
+
+    assert worker.wait(TIMEOUT) != 0
+    site.finish("task")
 
 
 def test_supervised_workers_outlast_a_broken_release(site: Deployment) -> None:
