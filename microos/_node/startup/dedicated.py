@@ -23,6 +23,7 @@ from microos._base import platform
 from microos._base.app_server import AppServer, declare_server
 from microos._base.forks import close_in_children
 from microos._node.startup.companion import run_companion
+from microos.log._handlers import share_log_files
 from microos.log._output import pause_log_threads, resume_log_threads
 from microos.task._fork_server import obstacle_to_forking, serve_forks
 from microos.task._loaded_code import remember_code
@@ -40,6 +41,7 @@ def declare_dedicated_worker(
     """
     template, obstacle = None, ""
     if has_process_tasks and platform.can_fork_application():
+        share_log_files()  # The runner couldn't find the handlers behind a paused listener.
         pause_log_threads()
         obstacle = obstacle_to_forking(platform.inherited_descriptors())
         if not obstacle:
