@@ -39,10 +39,11 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
         own_descriptors: The `stateful_descriptors` from before the application was imported.
     """
     if threading.active_count() > 1:
-        name = threading.enumerate()[-1].name
-        if name.startswith("microos"):
+        names = [each.name for each in threading.enumerate()[1:]]
+        others = [name for name in names if not name.startswith(("microos", "Trio thread"))]
+        if not others:
             return OPENS_NODE
-        return f"importing the application starts the thread {name!r}"
+        return f"importing the application starts the thread {others[-1]!r}"
     if not _survives_fork():
         return "one of the application's `os.register_at_fork` hooks hangs"
     # We count after that fork, before which libraries such as NumPy's OpenBLAS stop their threads.

@@ -45,6 +45,8 @@ EXEMPT = {
     "_node/startup/destination.py": ("*", "real directories, once, before a node opens"),
     "_node/startup/agent.py": ("*", "a real process"),
     "_node/startup/companion.py": ("*", "a real process"),
+    "_node/startup/dedicated.py": ("*", "a real process"),
+    "_base/reloading.py": ("*", "the real process"),
     "_node/startup/shared_directory.py": ("*", "real directories, once, before a node opens"),
     "_node/startup/host.py": ("*", "the real clock, network and disk"),
     "_base/interpreter.py": ("*", "the real interpreter"),

@@ -11,6 +11,7 @@ crash. It therefore forks a *template* first, which does nothing but fork runner
 from __future__ import annotations
 
 import gc
+import io
 import os
 import pickle
 import socket
@@ -82,6 +83,7 @@ def _become_runner(application: str, channel: int, lock: int) -> None:
     """Do what `companion.BOOTSTRAP` does in a new interpreter."""
     os.dup2(channel, 0)
     os.close(channel)
-    sys.stdin = open(0, closefd=False)  # noqa: SIM115
-    sys.path[:] = pickle.load(sys.stdin.buffer)
+    messages = open(0, "rb", closefd=False)  # noqa: SIM115
+    sys.stdin = io.TextIOWrapper(messages)
+    sys.path[:] = pickle.load(messages)
     run_companion("runner", application, lock)

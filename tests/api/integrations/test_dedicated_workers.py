@@ -249,7 +249,8 @@ def test_closing_the_terminal_stops_a_worker(command: str, site: Deployment) -> 
     ("code", "cause"),
     [
         (
-            "import threading\nthreading.Thread(None, time.sleep, 'poller', [999], daemon=True).start()",
+            "from threading import Thread\n"
+            "Thread(None, time.sleep, 'poller', [999], daemon=True).start()",
             "poller",
         ),
         ("prices = open(__file__)", "tasks.py"),
