@@ -29,6 +29,8 @@ FORK_TIMEOUT = 10.0
 DESCRIPTORS_MAX = 3
 """The child's channel, its keeper's lifeline, and the worker's registration."""
 
+OPENS_NODE = "importing the application opens a node"
+
 
 def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
     """Return why copies of this process would be unsafe, or an empty string.
@@ -37,7 +39,11 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
         own_descriptors: The `stateful_descriptors` from before the application was imported.
     """
     if threading.active_count() > 1:
-        return f"importing the application starts the thread {threading.enumerate()[-1].name!r}"
+        names = [each.name for each in threading.enumerate()[1:]]
+        others = [name for name in names if not name.startswith(("microos", "Trio thread"))]
+        if not others:
+            return OPENS_NODE
+        return f"importing the application starts the thread {others[-1]!r}"
     if not _survives_fork():
         return "one of the application's `os.register_at_fork` hooks hangs"
     # We count after that fork, before which libraries such as NumPy's OpenBLAS stop their threads.
