@@ -196,7 +196,7 @@ chart: $(READY) $(VENV)/group-bench
 	$(BIN)/python benchmarks/embedded_vs_peers.py --save
 	$(BIN)/python benchmarks/hosting_vs_peers.py --save
 	$(BIN)/python benchmarks/client_vs_peers.py --save
-	$(BIN)/python benchmarks/tasks_vs_peers.py --save task.noop task.noop.sequential task.def
+	$(BIN)/python benchmarks/tasks_vs_peers.py --save task.noop task.noop.sequential task.def task.celery task.celery.one_machine
 	$(BIN)/python benchmarks/overloaded_calls.py --save async
 	$(BIN)/python benchmarks/import_and_idle.py --save
 	$(BIN)/python benchmarks/_chart.py
