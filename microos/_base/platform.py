@@ -314,6 +314,23 @@ def grow_receive_buffer(sock: socket.socket, size: int) -> None:
         size //= 2
 
 
+def datagram_pair(size: int) -> tuple[socket.socket, socket.socket]:
+    """Return a receiver and a sender, for messages of up to `size` bytes if the system allows."""
+    receiver, sender = socket.socketpair(type=socket.SOCK_DGRAM)
+    try_socket_option(sender, socket.SOL_SOCKET, socket.SO_SNDBUF, size)
+    try_socket_option(receiver, socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * size)
+    return receiver, sender
+
+
+def access_mode(descriptor: int) -> int:
+    """Return whether a file is open with `O_RDONLY`, `O_WRONLY` or `O_RDWR`."""
+    return fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
+
+
+def always_append(descriptor: int) -> None:
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
+
+
 def unacknowledged_attempts(sock: socket.socket) -> int:
     """Return a connection's consecutive retransmissions or window probes, or 0 if unknown."""
     if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):  # Its layout is specific to Linux.
@@ -496,6 +513,18 @@ def working_directory() -> str:
         return ""
 
 
+def initial_environment() -> dict[str, str]:
+    """Return the variables that this program was started with, or else the current ones."""
+    try:
+        entries = os.fsdecode((PROC / "self/environ").read_bytes()).split("\0")
+    except OSError:
+        entries = []
+    # A library such as setproctitle overwrites them with the title, followed by padding.
+    if not entries or not all(entry.find("=") > 0 for entry in entries[:-1]):
+        return dict(os.environ)
+    return dict(entry.split("=", 1) for entry in entries[:-1])
+
+
 def set_process_title(role: str, application: str) -> None:
     """Make `ps` show `microos-ROLE APPLICATION`, and `top` show `ROLE:APPLICATION`.
 
@@ -528,6 +557,19 @@ def stateful_descriptors() -> dict[int, str]:
             if _is_stateful(int(link.name)):
                 found[int(link.name)] = str(link.readlink())
     return found
+
+
+def inherited_descriptors() -> set[int]:
+    """Return the `stateful_descriptors` that this process was started with, as far as we can tell.
+
+    Being inheritable isn't enough, because a C library's own sockets may be too.
+    """
+    parents = open_files(os.getppid()) or set()
+    return {
+        descriptor
+        for descriptor, name in stateful_descriptors().items()
+        if descriptor <= 2 or (name in parents and os.get_inheritable(descriptor))
+    }
 
 
 def _is_stateful(descriptor: int) -> bool:

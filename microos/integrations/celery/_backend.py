@@ -8,7 +8,7 @@ out numbered slots:
     GROUP/slots    the number of slots that have been handed out
     GROUP/1 ...    a part's task ID, position and outcome
 
-A part takes a slot, fills it, and *then* reads the counter again. Of any parts that finish at the
+A part takes a slot, fills it, and then reads the counter again. Of any parts that finish at the
 same time, the last to read therefore sees all the others. Once there are enough slots, it reads
 them, and counts the distinct task IDs. A repeated part only wastes a slot, and so does one that
 dies before it has filled its own, so every step is safe to repeat.
@@ -104,10 +104,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             if on_message is not None and meta != previous:
                 on_message(meta)
             previous = meta
+            # This raises the error of an earlier task in the chain, so it has to come first. The
+            # caller would otherwise get either that or a `ChordError`, depending on the timing.
+            if on_interval is not None and meta["status"] != states.SUCCESS:
+                on_interval()
             if meta["status"] in states.READY_STATES:
                 return result.maybe_throw(propagate=propagate, callback=callback)
-            if on_interval is not None:
-                on_interval()
             waited = time.monotonic() - started
             time_left = inf if timeout is None else timeout - waited
             if time_left <= 0:

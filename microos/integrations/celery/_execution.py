@@ -3,7 +3,7 @@
 Celery's worker watches its children. When one dies, or exceeds its time limit, the worker stores
 the failure, and calls the task's error callbacks. Our worker has no Celery code, but it can retry.
 So we let it, and the next attempt, which is told how the earlier ones ended, reports the failure
-*instead of* running the task. That costs a healthy task nothing.
+instead of running the task. That costs a healthy task nothing.
 
 | The previous attempt | This one |
 |---|---|
@@ -25,7 +25,6 @@ from contextlib import contextmanager
 from functools import cache
 from math import inf
 from time import monotonic, process_time
-from types import SimpleNamespace
 from typing import Any, NoReturn
 from uuid import uuid4
 
@@ -54,7 +53,7 @@ from microos._endpoints.remote import remote
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.starvation import SUSPENSION_MIN
 from microos.errors import RejectedError
-from microos.integrations.celery._cluster import with_node
+from microos.integrations.celery._cluster import WorkerStandIn, with_node
 from microos.integrations.celery._control import revocation_of
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
@@ -67,9 +66,10 @@ RUNS_MAX = 5
 Celery has no limit, so a task that always runs out of memory keeps a worker busy forever.
 """
 
-RETRY_OPTIONS = TaskOptions(
+TASK_OPTIONS = TaskOptions(
     retry_on=TimeoutError,  # The task's own exceptions are wrapped, so this is only the time limit.
     attempts=2,
+    timeout=inf,  # Each message can have a time limit of its own, so its attempt sets it.
     backoff=0,
     # The attempts beyond `RUNS_MAX` are for the report, which can be interrupted too.
     max_crashes=RUNS_MAX + 3,
@@ -99,11 +99,11 @@ def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
     """Run a task, and return its state in Celery's terms, or raise `TaskFailed`."""
     attempt = running_attempt.get()
     assert attempt is not None
-    _initialize_process(app)
     try:
+        _initialize_process(app)
         delivery = _Delivery(app, task, attempt, json.loads(envelope), body)
     except Exception as error:
-        # The serializer isn't accepted, or fails. Whoever waits for the result should be told.
+        # Usually, the serializer isn't accepted. Whoever waits for the result should be told.
         task.backend.mark_as_failure(json.loads(envelope)["headers"]["id"], error)
         _fail(task, error)
     try:
@@ -168,10 +168,9 @@ class _Delivery:
             self._report_time_limit()
         if max(crashes, assignment.interruptions) >= RUNS_MAX:
             problem = f"the task was stopped {RUNS_MAX} times; the last time, {self._last_error()}"
-            self._report_loss(MaxRetriesExceededError(problem))
-        elif crashes:
-            if state := self._report_loss(WorkerLostError(self._last_error())):
-                return state
+            return self._report_loss(MaxRetriesExceededError(problem)) or ""
+        if crashes and (state := self._report_loss(WorkerLostError(self._last_error()))):
+            return state
 
         if request.revoked():
             _fail(self._task, TaskRevokedError("expired" if terminate is None else "revoked"))
@@ -343,7 +342,7 @@ def _initialize_process(app: Any) -> None:
     if not _is_child():
         return  # The process has other work too, so we leave it as it is.
     name = default_nodename(None)
-    worker = SimpleNamespace(app=app, hostname=name, pool_cls="prefork", is_microos=True)
+    worker = WorkerStandIn(app, name)
     signals.celeryd_init.send(sender=name, instance=worker, conf=app.conf, options={})
     setup_worker_optimizations(app, name)
 
