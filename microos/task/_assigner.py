@@ -40,17 +40,30 @@ class Assigner:
         # Assignments get a budget of their own, or a stream of large commands could starve them.
         self._entry.work = 0
 
-        # The function whose last assignment is the oldest is at the top of the heap.
-        order = [(turns[name].last_fence, name) for name in sorted(self.assignable())]
+        # Functions that share a queue share its turn, and any other function is a queue by itself.
+        # The queue whose last assignment is the oldest is at the top of the heap.
+        queues: dict[str, list[str]] = {}
+        for name in sorted(self.assignable()):
+            queues.setdefault(self._shared_queue(name) or name, []).append(name)
+        order = [
+            (max(turns[name].last_fence for name in names), queue)
+            for queue, names in queues.items()
+        ]
         heapify(order)
         stalled: list[str] = []
         while order and not self._entry.has_worked_enough:
-            _, name = order[0]
+            _, queue = order[0]
+            names = queues[queue]
+            self._entry.work += len(names) - 1
+            name = min(names, key=lambda each: self._head_of_queue(each) or b"")
             if self._assign_next(name):
-                heapreplace(order, (turns[name].last_fence, name))
-            else:
+                heapreplace(order, (turns[name].last_fence, queue))
+                continue
+            # A function that is held back, by its rate for example, doesn't block the others.
+            names.remove(name)
+            stalled.append(name)
+            if not names:
                 heappop(order)
-                stalled.append(name)
         self._assign_urgent_ahead()
         self._assign_ahead()
         self._tasks.changed_queues.clear()
@@ -83,6 +96,22 @@ class Assigner:
         if head is None:
             return False
         return self._workers.holds_less_urgent(session, name, priority_of(head), self._entry.uptime)
+
+    def _shared_queue(self, name: str) -> str:
+        return next(iter(self._workers.offers[name].values())).shared_queue
+
+    def _would_overtake(self, name: str, head: bytes) -> bool:
+        """Return whether another function of a shared queue has a task that comes before `head`."""
+        if not (queue := self._shared_queue(name)):
+            return False
+        waiting = self._tasks.queues.keys() & self._workers.offers.keys()
+        self._entry.work += len(waiting)
+        return any(
+            self._shared_queue(other) == queue
+            and self._workers.allowed_at(other) <= self._entry.uptime
+            and (self._head_of_queue(other) or head) < head
+            for other in waiting
+        )
 
     def _head_of_queue(self, name: str) -> bytes | None:
         subqueues = self._tasks.queues.get(name)
@@ -122,7 +151,7 @@ class Assigner:
     def _assign_next_ahead(self, name: str, session: int) -> bool:
         """Assign a function's next task to a busy worker, and return whether that was possible."""
         head = self._head_of_queue(name)
-        if head is None or name not in self._workers.offers:
+        if head is None or name not in self._workers.offers or self._would_overtake(name, head):
             return False
         key = key_of(head)
         # Charge the command's budget for reading the task and for looking at each of its workers.

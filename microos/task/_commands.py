@@ -100,6 +100,8 @@ class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
     """A hash of the function's signature."""
     standing: Standing = Standing()
     takes_secrets: bool = False
+    shared_queue: _Label = ""
+    """The functions that name the same queue start their tasks in one order, as Celery's do."""
 
     @property
     def may_be_assigned_ahead(self) -> bool:

@@ -161,6 +161,8 @@ class ResolvedTaskOptions:
     at_most_once: bool = False
     executor: TaskExecutor = "process"
     retries_timeouts: bool
+    shared_queue: str = ""
+    """See `FunctionSpec`. Only the bridge for Celery sets this."""
 
     def __post_init__(self) -> None:
         """Raise `TypeError` or `ValueError` for the first option that is invalid."""
@@ -397,6 +399,7 @@ class BoundTask(NamedTuple):
             fingerprint=self.endpoint.fingerprint,
             standing=standing,
             takes_secrets=self.endpoint.takes_secrets,
+            shared_queue=options.shared_queue,
         )
 
 

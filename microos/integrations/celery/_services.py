@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
@@ -170,7 +171,9 @@ def _declare(services: dict[str, Service], target: str, module: str, name: str, 
     options = _execution.TASK_OPTIONS.copy()
     options["rate"] = (has_rate and rate(task.rate_limit)) or None
     declare = services[service].task(name=function, raises=[_execution.ExpectedFailure], **options)
-    getattr(declare(run), DECLARATION).selectors.update((name, queue))
+    endpoint = getattr(declare(run), DECLARATION)
+    endpoint.selectors.update((name, queue))
+    endpoint.options = replace(endpoint.options, shared_queue=queue)
 
 
 class _Functions:

@@ -33,6 +33,11 @@ def note(*words: object) -> None:
         journal.write(" ".join(map(str, words)) + "\n")
 
 
+@app.task
+def echo(*words: object) -> None:
+    note(*words)
+
+
 @signals.worker_process_init.connect
 def on_start(**_: Any) -> None:
     os.environ["INITIALIZED"] = "yes"

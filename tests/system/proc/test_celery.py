@@ -286,6 +286,18 @@ class TestWithOneChild:
             assert result.state == "REVOKED"
         assert isinstance(distant.get(TIMEOUT, propagate=False), ChordError)
 
+    def test_different_tasks_of_a_queue_start_in_one_order(self, shop: Any, site: Site) -> None:
+        site.wait_started(shop.hold.delay("second").id)
+        tasks = [shop.note] * 20 + [shop.echo] * 20 + [shop.note, shop.echo] * 10
+        results = [task.delay("order", number) for number, task in enumerate(tasks)]
+        shop.echo.apply_async(["order", "urgent"], priority=1)
+
+        site.open_gate("second")
+
+        for result in results:
+            result.get(TIMEOUT)
+        assert site.journal("order") == [f"ID {each}" for each in ("urgent", *range(len(tasks)))]
+
     def test_terminating_stops_a_running_task_for_good(self, shop: Any, site: Site) -> None:
         shop.add.apply_async([1, 1], task_id="second-hand").get(TIMEOUT)
         shop.app.AsyncResult("second-hand").forget()

@@ -402,6 +402,7 @@ def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
                 5.0,
                 rng.choice(["other", "old", "new"]),
                 rng.choice([Standing(1), Standing(0, "", 0.7), Standing(0, "2", 0.3)]),
+                shared_queue=rng.choice(["", "default"]),
             )
             register = RegisterWorker(rng.randrange(9), "", "n", (function,))
             return register if rng.random() < 0.8 else PauseWorker(rng.randrange(9), 0)
