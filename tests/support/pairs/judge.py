@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from math import inf
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import microos
 from microos.auth import acting_as
@@ -67,6 +67,14 @@ class Site(Protocol):
         """Return every traceback that the site's processes have logged."""
 
 
+@runtime_checkable
+class BillingSite(Site, Protocol):
+    """A site that also runs the Celery application, which needs real processes."""
+
+    async def invoices(self, order_ids: Sequence[str]) -> Mapping[str, str]:
+        """Return the result or the error of each order's invoice, if Celery has one."""
+
+
 class Problem(NamedTuple):
     site: str
     symptom: str
@@ -116,6 +124,8 @@ async def _wait_for_calm(
             ticks = records[site.name]["ticks"]
             if set(ticks) <= set(first_ticks.setdefault(site.name, ticks)):
                 problems.append(Problem(site.name, "schedule stopped", f"after {ticks[:1]}"))
+            if isinstance(site, BillingSite):
+                problems += await _check_invoices(site, records[site.name])
             node = nodes[site.name]
             return problems + await _unfinished_work(site, node) + await _findings(site, node)
 
@@ -266,6 +276,25 @@ def _compare_logs(site: Site, records: Mapping[str, Records]) -> Iterator[Proble
         copies = records[site.name][f"ticks of {provider.name}"]
         if skipped := sorted(set(records[provider.name]["ticks"]) - set(copies)):
             yield Problem(site.name, "skipped events", _examples(skipped))
+
+
+async def _check_invoices(site: BillingSite, records: Records) -> list[Problem]:
+    """Check that each order whose customer has got a mail has its invoice too."""
+    mailed = [each for each in site.books.requests if each.id in records["mails"]]
+    invoices = await site.invoices([each.id for each in mailed])
+    differences = {
+        "missing invoices": [
+            each.id
+            for each in mailed
+            if each.id not in invoices and not site.books.excuses(each, Loss.CHANGES_SINCE_BACKUP)
+        ],
+        "wrong invoices": [
+            f"{id}: {text}"
+            for id, text in invoices.items()
+            if text != f"goods for {id}, postage for {id}"
+        ],
+    }
+    return [Problem(site.name, name, _examples(ids)) for name, ids in differences.items() if ids]
 
 
 async def _unfinished_work(site: Site, node: microos.Node) -> list[Problem]:

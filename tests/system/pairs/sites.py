@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import re
@@ -46,6 +47,15 @@ os.environ["SHOP_RELEASE"] = "{number}"
 microos.log.setup()
 """
 """The project's `__init__.py`, which is all that a deployment changes."""
+
+READ_INVOICES = """
+import json, sys
+from mysite.invoices import app
+
+results = {id: app.AsyncResult(f"invoice-{id}") for id in sys.argv[1:]}
+print(json.dumps({id: str(each.result) for id, each in results.items() if each.ready()}))
+"""
+"""A script that knows only Celery."""
 
 SECRET = "c2VjcmV0IG9mIHRoZSBzaG9wJ3MgcmVhbCBjbHVzdGU="
 
@@ -203,6 +213,11 @@ class Site:
             await node.wait_ready(30.0)
             yield node
 
+    async def invoices(self, order_ids: Sequence[str]) -> Mapping[str, str]:
+        output = await self._run(sys.executable, "-c", READ_INVOICES, *order_ids)
+        invoices: dict[str, str] = json.loads(output)
+        return invoices
+
     def tracebacks(self) -> list[str]:
         """Return the tracebacks of all processes, which inherit the server's output."""
         tracebacks = []
@@ -237,23 +252,23 @@ class Site:
 
     async def command(self, *arguments: str) -> None:
         """Run the `microos` command, and try again until it succeeds."""
+        program = str(Path(sys.executable).with_name("microos"))
+        await self.retry(lambda: self._run(program, *arguments))
 
-        def run() -> subprocess.CompletedProcess[str]:
-            return subprocess.run(
-                [str(Path(sys.executable).with_name("microos")), *arguments],
-                cwd=self._code,
-                env=os.environ | self._variables,
-                capture_output=True,
-                text=True,
-                timeout=OPERATOR_PATIENCE,
-            )
-
-        async def attempt() -> None:
-            result = await asyncio.to_thread(run)
-            if result.returncode:
-                raise microos.UnavailableError(f"microos {arguments[0]}: {result.stderr}")
-
-        await self.retry(attempt)
+    async def _run(self, *command: str) -> str:
+        """Run a program in the project's folder, and return its output."""
+        result = await asyncio.to_thread(
+            subprocess.run,
+            command,
+            cwd=self._code,
+            env=os.environ | self._variables,
+            capture_output=True,
+            text=True,
+            timeout=OPERATOR_PATIENCE,
+        )
+        if result.returncode:
+            raise microos.UnavailableError(f"{' '.join(command[:2])}: {result.stderr}")
+        return result.stdout
 
     def _workers(self) -> set[int]:
         processes = live_processes(self._folder / "data")

@@ -4,12 +4,16 @@ from fastapi import Depends, FastAPI, Request
 
 import microos
 from microos.http import requires
+from microos.integrations.celery import celery_services
 from microos.integrations.fastapi import BlockingNodeDep, NodeDep, install
 from tests.support.pairs import shop
 from tests.system.pairs.mail import mail
 
+from .invoices import billing
+
 app = FastAPI()
-install(app, shop.orders, shop.cart, shop.payment, shop.pricing, mail)
+invoices = celery_services("mysite.invoices:app")
+install(app, shop.orders, shop.cart, shop.payment, shop.pricing, mail, billing, *invoices)
 
 CUSTOMERS_ONLY = [Depends(requires("customer"))]
 

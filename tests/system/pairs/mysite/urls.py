@@ -11,6 +11,8 @@ from microos.integrations.django import node
 from tests.support.pairs.shop import cart, orders, payment, pricing  # noqa: F401
 from tests.system.pairs.mail import mail  # noqa: F401
 
+from .invoices import billing  # noqa: F401
+
 
 def respond(action: Callable[[], Any]) -> JsonResponse:
     """Tell the visitor which errors had no effect. Django turns the others into status 500."""
