@@ -10,6 +10,7 @@ all a listening socket. `_kernel/workers/lifetime.py` decides when it stops.
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import gc
 import os
@@ -60,6 +61,28 @@ CompanionMain = Callable[[Callable[[], object]], None]
 """Runs in the companion, and calls its argument once it has started. It must be picklable."""
 
 
+class Lifeline:
+    """Takes the latest companion down with this process, unless it exits or reloads in good order.
+
+    That companion keeps its socket, and kills itself if the stream ends without a parting byte.
+    """
+
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+        atexit.register(self._release)
+
+    def hold(self, channel: socket.socket) -> None:
+        self._release()
+        self._socket = channel.dup()
+        channel.setblocking(True)  # `dup` has applied any default timeout to both.
+        close_in_children(self._socket, socket.socket.close)
+
+    def _release(self) -> None:
+        if self._socket is not None:
+            with suppress(OSError), self._socket:  # The companion has exited.
+                self._socket.send(b"r")
+
+
 class Companion:
     """One of a directory's companions, as a worker sees it.
 
@@ -67,6 +90,8 @@ class Companion:
         name: Distinguishes it from the directory's other companions.
         application: Its name in `ps`.
         server_pid: The main process of this worker's server, if it has one.
+        fork: Has it forked with these descriptors, or returns false if it must be spawned.
+        lifeline: Makes it die if this process is killed.
     """
 
     def __init__(
@@ -77,6 +102,8 @@ class Companion:
         main: CompanionMain,
         environment: Mapping[str, str],
         server_pid: int | None,
+        fork: Callable[[list[int]], bool] | None = None,
+        lifeline: Lifeline | None = None,
     ) -> None:
         self._lock_path = lock_path(directory, name)
         self._name = name
@@ -84,6 +111,8 @@ class Companion:
         self._main = main
         self._environment = environment
         self._server_pid = server_pid
+        self._fork = fork
+        self._lifeline = lifeline
 
     async def start(self) -> None:
         """Start the companion and wait for it, unless it is running or another worker is faster.
@@ -107,44 +136,50 @@ class Companion:
                 fcntl.flock(lock.number, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return
-            channel = self._spawn(lock.number)
+            channel = self._launch(lock.number)
 
         with channel, channel.makefile("rb") as responses:
             # A symlink such as `current` may lead to another release by the time of a late import.
             paths = [os.path.realpath(each) if os.path.exists(each) else each for each in sys.path]
-            messages = (paths, microos_version(), self._main)
+            messages = (paths, microos_version(), self._lifeline is not None, self._main)
             with suppress(BrokenPipeError):  # It has given up early, and its response says why.
                 channel.sendall(b"".join(map(pickle.dumps, messages)))
+            if self._lifeline is not None:
+                self._lifeline.hold(channel)
             error = pickle.load(responses)
         if error is not None:
             raise error
 
-    def _spawn(self, lock: int) -> socket.socket:
-        arguments = [f"microos-{self._name}", self._application, str(lock)]
-        command = [*python_command(), "-c", BOOTSTRAP, *arguments]
+    def _launch(self, lock: int) -> socket.socket:
         ours, theirs = socket.socketpair()
         for end in (ours, theirs):
             end.setblocking(True)  # The application may have set a default timeout.
             close_in_children(end, socket.socket.close)
+        try:
+            with theirs:
+                if self._fork is None or not self._fork([theirs.fileno(), lock]):
+                    self._spawn(theirs.fileno(), lock)
+        except BaseException:
+            ours.close()
+            raise
+        return ours
 
+    def _spawn(self, channel: int, lock: int) -> None:
+        arguments = [f"microos-{self._name}", self._application, str(lock)]
+        command = [*python_command(), "-c", BOOTSTRAP, *arguments]
         # The companion inherits this thread's mask, so no signal kills it before it has handlers.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, SERVER_SIGNALS)
         try:
             process = subprocess.Popen(
                 command,
-                stdin=theirs.fileno(),
+                stdin=channel,
                 pass_fds=[lock],
                 env=self._environment,
                 process_group=None if self._shares_group_with_server() else 0,
             )
-        except BaseException:
-            ours.close()
-            raise
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            theirs.close()
         threading.Thread(target=process.wait, name="microos-reaper", daemon=True).start()
-        return ours
 
     def _shares_group_with_server(self) -> bool:
         """Killing the server's process group should include the companion, but not a worker's."""
@@ -193,6 +228,7 @@ class _Starter:
     def __init__(self) -> None:
         self._socket = socket.socket(fileno=os.dup(0))
         close_in_children(self._socket, socket.socket.close)
+        self._has_lifeline = False
 
     def receive_main(self) -> CompanionMain:
         """Read the function that this companion should run, and then detach standard input."""
@@ -204,6 +240,7 @@ class _Starter:
                     "installed since; stop the server and start it again"
                 ]
             )
+        self._has_lifeline = pickle.load(sys.stdin.buffer)
         run: CompanionMain = pickle.load(sys.stdin.buffer)
         with open(os.devnull) as nothing:
             os.dup2(nothing.fileno(), 0)
@@ -213,9 +250,20 @@ class _Starter:
         """Send the outcome of the startup, and return whether the worker was still waiting."""
         signal.alarm(0)
         with self._socket, suppress(OSError):
+            if self._has_lifeline and error is None:
+                watch = partial(_die_unless_released, self._socket.dup())
+                threading.Thread(target=watch, name="microos-lifeline", daemon=True).start()
             self._socket.sendall(pickle.dumps(error))
             return True
         return False
+
+
+def _die_unless_released(lifeline: socket.socket) -> None:
+    lifeline.setblocking(True)  # The application may have set a default timeout.
+    with lifeline, suppress(OSError):
+        if lifeline.recv(1):
+            return
+    os._exit(0)  # The keepers then kill the tasks.
 
 
 async def wait_for_end(
@@ -249,10 +297,14 @@ async def wait_for_end(
 
 
 def main() -> None:
-    """Run the companion that the worker describes."""
     name, application, descriptor = sys.argv[1:]
-    platform.set_process_title(name.split("-")[1], application)
-    lock = UninheritedFile.adopt(int(descriptor))  # noqa: F841 - it is held until the exit
+    run_companion(name.split("-")[1], application, int(descriptor))
+
+
+def run_companion(role: str, application: str, lock_descriptor: int) -> None:
+    """Run the companion that the worker describes on standard input, and exit."""
+    platform.set_process_title(role, application)
+    lock = UninheritedFile.adopt(lock_descriptor)  # noqa: F841 - it is held until the exit
     # Unlike `SIG_IGN`, a handler isn't inherited by the programs that this process runs.
     for number in SERVER_SIGNALS:
         signal.signal(number, lambda *_: None)
