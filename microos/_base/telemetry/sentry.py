@@ -130,6 +130,10 @@ def _capture(name: str, failure: BaseException | str, tags: Mapping[str, str]) -
     sdk = _sdk()
     if sdk is None:
         return
+    # A wrapper around a library's failure names the SDK's integration that has reported the cause.
+    integration = getattr(failure, "sentry_integration", None)
+    if isinstance(integration, str) and sdk.get_client().get_integration(integration) is not None:
+        return
     event: dict[str, Any]
     try:
         if isinstance(failure, str):

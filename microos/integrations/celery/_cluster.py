@@ -13,6 +13,7 @@ from celery import _state
 from microos import blocking
 from microos._base.backoff import Backoff
 from microos._base.internals import read_internal
+from microos._kernel.workers.siblings import SERVED
 from microos.errors import SettingsError, UnavailableError, UncertainError
 from microos.integrations._buckets import run_with_node
 from microos.integrations._frameworks import default_to
@@ -66,7 +67,14 @@ def _node_for_sender() -> Any:
     settings = Settings.load()
     if settings.seeds or settings.data_dir is None:
         return blocking.lazy(client=True)
-    # Like a broker, the agent accepts tasks while the workers are stopped.
+    # Like a broker, the agent accepts tasks while the workers are stopped. Unlike a broker's
+    # address, a mistyped directory accepts them too.
+    if not (settings.data_dir / SERVED).exists():
+        logger.warning(
+            "no worker has used the data directory %s yet, so tasks wait there until one does; if "
+            "your workers are running, give this process their MICROOS_DATA_DIR",
+            settings.data_dir,
+        )
     return blocking.lazy(settings=settings.replace(agent=True))
 
 

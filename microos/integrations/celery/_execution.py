@@ -29,7 +29,7 @@ from typing import Any, NoReturn
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import _state, signals, states
-from celery.app.trace import setup_worker_optimizations, trace_task_ret
+from celery.app import trace
 from celery.exceptions import (
     Ignore,
     MaxRetriesExceededError,
@@ -84,6 +84,9 @@ class TaskFailed(RejectedError):
     """
 
     __module__ = "celery"  # A task is only rejected by errors that aren't microos's own.
+
+    sentry_integration = "celery"
+    """It reports what a task raises, and we have reported a lost child or a timeout already."""
 
 
 class ExpectedFailure(TaskFailed):
@@ -196,8 +199,33 @@ class _Delivery:
 
     def _report_time_limit(self) -> NoReturn:
         limit = self.request.time_limits[0] or self._task.time_limit
-        self.request.on_timeout(soft=False, timeout=limit)
-        _fail(self._task, TimeLimitExceeded(limit))
+        request, error = self.request, TimeLimitExceeded(limit)
+        announced = []
+
+        def notice(task_id: str, **_: Any) -> None:
+            announced.append(task_id)
+
+        signals.task_failure.connect(notice)
+        try:
+            request.on_timeout(soft=False, timeout=limit)
+        finally:
+            signals.task_failure.disconnect(notice)
+        if request.id not in announced:
+            # Celery 5.5 leaves this to `on_failure`, which would call the error callbacks again.
+            try:
+                raise error
+            except TimeLimitExceeded:
+                info = ExceptionInfo()
+            signals.task_failure.send(
+                sender=self._task,
+                task_id=request.id,
+                exception=error,
+                args=request.args,
+                kwargs=request.kwargs,
+                traceback=error.__traceback__,
+                einfo=info,
+            )
+        _fail(self._task, error)
 
     def _report_loss(self, error: Exception) -> str | None:
         """Let Celery decide. Return None to run the task again, or its state if it didn't fail."""
@@ -242,10 +270,16 @@ class _Delivery:
         if timeout:
             self._attempt.limit_time(timeout)
         if not _is_child():  # A thread can't be interrupted.
-            outcome = trace_task_ret(*args, app=self._app)
+            outcome = trace.trace_task_ret(*args, app=self._app)
         else:
+            # This is how Celery's own children run a task. Unlike the above, it tells the task its
+            # worker's name. Sentry may have replaced `build_tracer` since we were imported.
+            task, app = self._task, self._app
+            if task.__trace__ is None:
+                name = self.request.hostname
+                task.__trace__ = trace.build_tracer(task.name, task, app.loader, name, app=app)
             with _soft_limit(soft_timeout, timeout_callback), _exiting_like_a_child():
-                outcome = trace_task_ret(*args, app=self._app)
+                outcome = trace.fast_trace_task(*args)
         if timeout:
             self._attempt.limit_time(inf)
 
@@ -315,7 +349,7 @@ def _initialize_process(app: Any) -> None:
     name = default_nodename(None)
     worker = WorkerStandIn(app, name)
     signals.celeryd_init.send(sender=name, instance=worker, conf=app.conf, options={})
-    setup_worker_optimizations(app, name)
+    trace.setup_worker_optimizations(app, name)
 
     # Unlike Celery, we never replace the application's handlers or redirect its output.
     root = logging.getLogger()

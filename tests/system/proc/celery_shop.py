@@ -69,6 +69,11 @@ def quiet(value: int) -> int:
     return value
 
 
+@app.task(bind=True)
+def hostname(self: Any) -> str:
+    return str(self.request.hostname)
+
+
 @app.task
 def export() -> str:
     return os.environ.get("WORKER", "")

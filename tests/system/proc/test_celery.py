@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -332,6 +333,7 @@ class TestWithOneChild:
 
         assert (name.partition("@")[0], reply) == ("celery", {"ok": "pong"})
         assert shop.app.control.ping([name]) == [{name: reply}]
+        assert shop.hostname.delay().get(TIMEOUT) == name
         assert shop.app.control.ping(["celery@elsewhere"], timeout=0.1) == []
 
 
@@ -379,6 +381,43 @@ def test_a_restart_keeps_results_and_chords_and_repeats_only_what_it_interrupted
     assert site.journal("long") == ["started ID"] * 2
     reports = ["errback ID TimeoutError", "task_failure ID TimeoutError"]
     assert site.journal("failing") == ["started ID", *reports]
+
+
+def test_a_sender_says_if_no_worker_has_used_its_data_directory(site: Site) -> None:
+    site.worker()
+    send = ("python", "-c", "from shop.tasks import add; add.delay(1, 2)")
+    typo = str(site.path / "dat")
+
+    assert (
+        f"no worker has used the data directory {typo}" in site.run(*send, MICROOS_DATA_DIR=typo)[1]
+    )
+    assert "no worker" not in site.run(*send)[1]
+
+
+SENTRY = """
+import sentry_sdk
+
+def record(event, hint):
+    note.run("sentry", event["exception"]["values"][-1]["type"])
+
+sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=record, disabled_integrations={disabled})
+"""
+
+
+@pytest.mark.parametrize(
+    ("disabled", "reported"), [("[]", "ValueError"), ("[CeleryIntegration()]", "TaskFailed")]
+)
+def test_sentry_hears_of_a_failure_once(tmp_path: Path, disabled: str, reported: str) -> None:
+    with closing(Site(tmp_path, "sentry-sdk")) as site:
+        imports = "from sentry_sdk.integrations.celery import CeleryIntegration"
+        code = f"{SOURCE}\n{imports}{SENTRY.format(disabled=disabled)}"
+        (site.path / "shop/tasks.py").write_text(code)
+        site.worker()
+
+        site.script("plain.delay('raise').get(30, propagate=False)")
+
+        eventually(lambda: "task.attempt_failed" in site.log, "the attempt has ended")
+        assert site.journal("sentry") == [f"ID {reported}"]
 
 
 @pytest.mark.parametrize("program", ["worker", "beat", "--quiet beat"])

@@ -1,6 +1,7 @@
 """The shop's gateway in FastAPI."""
 
 from fastapi import Depends, FastAPI, Request
+from mysite.invoices import billing
 
 import microos
 from microos.http import requires
@@ -8,8 +9,6 @@ from microos.integrations.celery import celery_services
 from microos.integrations.fastapi import BlockingNodeDep, NodeDep, install
 from tests.support.pairs import shop
 from tests.system.pairs.mail import mail
-
-from .invoices import billing
 
 app = FastAPI()
 invoices = celery_services("mysite.invoices:app")

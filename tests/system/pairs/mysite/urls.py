@@ -5,13 +5,12 @@ from typing import Any
 
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
+from mysite.invoices import billing  # noqa: F401
 
 import microos
 from microos.integrations.django import node
 from tests.support.pairs.shop import cart, orders, payment, pricing  # noqa: F401
 from tests.system.pairs.mail import mail  # noqa: F401
-
-from .invoices import billing  # noqa: F401
 
 
 def respond(action: Callable[[], Any]) -> JsonResponse:
