@@ -57,7 +57,7 @@ def declare_schedules(service: Service, app: Any, selectors: Iterable[str]) -> N
                 name=as_word(name)[:100],
                 executor="thread",
             )
-            function = declare(_sender_of(scheduler, entry))
+            function = declare(_sender_of(app, entry))
         except ValueError as error:
             raise SettingsError([f"beat_schedule[{name!r}]: {error}"]) from None
         getattr(function, DECLARATION).selectors.update(selectors)
@@ -75,14 +75,30 @@ def _require_plain_scheduler(app: Any) -> None:
         logger.warning("the periodic tasks of django-celery-beat won't run; %s", remedy)
 
 
-def _sender_of(scheduler: Any, entry: Any) -> Callable[[datetime], None]:
+class _Scheduler(Scheduler):  # type: ignore[misc]
+    """Sends one tick, and remembers why it couldn't."""
+
+    error: Exception | None = None
+
+    def apply_async(self, *arguments: Any, **options: Any) -> Any:
+        try:
+            return super().apply_async(*arguments, **options)
+        except Exception as error:
+            self.error = error
+
+
+def _sender_of(app: Any, entry: Any) -> Callable[[datetime], None]:
     def send(tick: datetime) -> None:
         schedule = entry.schedule
         if isinstance(schedule, schedules.crontab):
             weekday = tick.astimezone(schedule.tz).isoweekday() % 7
             if weekday not in schedule.day_of_week:  # `_as_cron` explains this.
                 return
-        scheduler.apply_async(entry, advance=False)
+        # Sentry's monitors wrap `apply_entry`. It only logs an error, but we want to be retried.
+        scheduler = _Scheduler(app, lazy=True)
+        scheduler.apply_entry(entry)
+        if scheduler.error is not None:
+            raise scheduler.error
 
     return send
 

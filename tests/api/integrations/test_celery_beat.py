@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from celery.beat import Scheduler
 from celery.schedules import crontab
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -67,3 +68,30 @@ def test_an_interval_has_even_gaps(seconds: int) -> None:
     sent = sent_between(timedelta(seconds=seconds), START, START + timedelta(seconds=70 * seconds))
 
     assert {(later - earlier).total_seconds() for earlier, later in pairwise(sent)} == {seconds}
+
+
+def test_a_tick_passes_the_method_that_sentrys_monitors_wrap(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    seen: list[str] = []
+    original = Scheduler.apply_entry
+
+    def apply_entry(scheduler: Any, entry: Any) -> None:
+        seen.append(entry.name)
+        original(scheduler, entry)
+
+    monkeypatch.setattr(Scheduler, "apply_entry", apply_entry)
+
+    sent = sent_between(60, START, START + timedelta(minutes=3))
+
+    assert seen == ["entry"] * len(sent) != []
+
+
+def test_a_tick_fails_if_its_task_cannot_be_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    def apply_async(*_: Any, **__: Any) -> None:
+        raise ConnectionError
+
+    monkeypatch.setattr(Scheduler, "apply_async", apply_async)
+
+    with pytest.raises(ConnectionError):
+        sent_between(60, START, START + timedelta(minutes=3))

@@ -89,7 +89,7 @@ def limited() -> float:
     return time.time()
 
 
-class Audited(Task):  # type: ignore[misc]
+class Audited(Task):
     def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
         note("on_success", task_id)
 
