@@ -24,8 +24,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from math import inf
-from time import monotonic
+from time import monotonic, process_time
 from typing import Any, NoReturn
+from uuid import uuid4
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import _state, signals, states
@@ -50,12 +51,14 @@ from kombu.utils.imports import symbol_by_name
 from microos._base.internals import read_internal
 from microos._endpoints.remote import remote
 from microos._kernel.execution.current_node import lazy_substitutes
+from microos._kernel.starvation import SUSPENSION_MIN
 from microos.errors import RejectedError
 from microos.integrations.celery._cluster import WorkerStandIn, with_node
 from microos.integrations.celery._control import revocation_of
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
 from microos.task._main_thread import flush_output
+from microos.task._submission import GeneratedId
 
 RUNS_MAX = 5
 """How many times a task may lose its child, or be interrupted, before we give up on it.
@@ -125,6 +128,9 @@ class _Delivery:
         """What the task has raised."""
         self._wants_requeue = False
 
+        self._envelope = envelope
+        self._body = body
+
         properties = envelope["properties"]
         message = Message(
             body,
@@ -132,7 +138,7 @@ class _Delivery:
             content_encoding=envelope["content-encoding"],
             headers=envelope["headers"],
             properties=properties,
-            delivery_info=properties["delivery_info"] | {"redelivered": attempt.task.attempt > 1},
+            delivery_info={"redelivered": attempt.task.attempt > 1} | properties["delivery_info"],
             accept=prepare_accept_content(app.conf.accept_content),
         )
         self.request = symbol_by_name(task.Request)(
@@ -182,9 +188,19 @@ class _Delivery:
         if isinstance(error, Retry | Ignore):
             return str(states.RETRY if isinstance(error, Retry) else states.IGNORED)
         if isinstance(error, Reject) and self._wants_requeue:
-            self._task.signature_from_request(self._context()).apply_async()
+            self._requeue()
             return str(states.REJECTED)
         _fail(self._task, error)
+
+    def _requeue(self) -> None:
+        """Enqueue the same message again, marked as a broker would mark it."""
+        assignment = self._attempt.assignment
+        self._envelope["properties"]["delivery_info"]["redelivered"] = True
+        arguments = json.dumps(self._envelope), self._body
+        function = remote(assignment.name, returns=Any)
+        id = GeneratedId(f"{self.request.id}:{uuid4().hex[:12]}")
+        options = {"id": id, "priority": assignment.priority}
+        with_node(lambda node: node.tasks.with_options(**options).enqueue(function, *arguments))
 
     # Reporting how the previous attempt has ended.
 
@@ -194,7 +210,7 @@ class _Delivery:
         return str(with_node(lambda node: node.tasks.get(id, function).status().error))
 
     def _context(self) -> Any:
-        effect = "a rejected task or a chord may be lost"
+        effect = "a chord may be lost"
         return read_internal(self.request, "_context", None, project="Celery", effect=effect)
 
     def _report_time_limit(self) -> NoReturn:
@@ -308,20 +324,33 @@ def _soft_limit(seconds: float | None, on_timeout: Callable[..., object]) -> Ite
         yield
         return
     main_thread = threading.get_ident()
+    has_ended = threading.Event()
+
+    def wait_and_signal(time_left: float) -> None:
+        # As with the hard limit, time for which the process was suspended doesn't count. We know
+        # it by waking up late, although no other thread has used the CPU.
+        while time_left > 0:
+            step = min(time_left, SUSPENSION_MIN)
+            started, cpu_before = monotonic(), process_time()
+            if has_ended.wait(step):
+                return
+            elapsed = monotonic() - started
+            stalled_for = elapsed - step - (process_time() - cpu_before)
+            time_left -= elapsed if stalled_for < SUSPENSION_MIN else step
+        signal.pthread_kill(main_thread, SOFT_LIMIT_SIGNAL)
 
     def interrupt(*_: object) -> None:
         on_timeout(True, seconds)
         raise SoftTimeLimitExceeded
 
     signal.signal(SOFT_LIMIT_SIGNAL, interrupt)
-    timer = threading.Timer(seconds, signal.pthread_kill, (main_thread, SOFT_LIMIT_SIGNAL))
-    timer.daemon = True
+    timer = threading.Thread(target=wait_and_signal, args=(seconds,), daemon=True)
     timer.start()
     try:
         yield
     finally:
         signal.signal(SOFT_LIMIT_SIGNAL, lambda *_: None)  # The timer may be firing right now.
-        timer.cancel()
+        has_ended.set()
         timer.join()
 
 
