@@ -74,6 +74,11 @@ def quiet(value: int) -> int:
     return value
 
 
+@app.task(bind=True)
+def hostname(self: Any) -> str:
+    return str(self.request.hostname)
+
+
 @app.task
 def export() -> str:
     return os.environ.get("WORKER", "")
@@ -89,7 +94,7 @@ def limited() -> float:
     return time.time()
 
 
-class Audited(Task):  # type: ignore[misc]
+class Audited(Task):
     def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
         note("on_success", task_id)
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
+from mysite.invoices import billing  # noqa: F401
 
 import microos
 from microos.integrations.django import node
