@@ -69,6 +69,11 @@ def total(self: Any, numbers: list[int]) -> list[int]:
     return numbers
 
 
+@app.task
+def impatient() -> None:
+    add.delay(1, 1).get(timeout=1)
+
+
 @app.task(ignore_result=True)
 def quiet(value: int) -> int:
     return value

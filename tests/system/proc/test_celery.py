@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 from celery import chord, group
+from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError
 from kombu.exceptions import ContentDisallowed
 
@@ -340,6 +341,40 @@ class TestWithOneChild:
         with pytest.raises(ValueError, match="would be lost"):
             shop.app.send_task("shop.tasks.add", exchange="post", routing_key="fax.1", queue="mail")
 
+    def test_parts_that_finish_together_start_their_body_once(self, shop: Any) -> None:
+        body = shop.total.s()
+        bodies: list[object] = []
+
+        def finish(index: int) -> None:
+            request = Context(id=f"part{index}", group="together", group_index=index, chord=body)
+            shop.app.backend.on_chord_part_return(request, "SUCCESS", index)
+
+        def overtake(body: Any, **_: Any) -> None:
+            bodies.append(body[0])
+            if len(bodies) == 1:
+                finish(0)  # It sees all parts too, while the other is sending the body.
+
+        shop.app.backend.set_chord_size("together", 2)
+        shop.signals.before_task_publish.connect(overtake)
+        finish(0)
+        finish(1)
+        shop.signals.before_task_publish.disconnect(overtake)
+
+        assert bodies == [([0, 1],)]
+
+    def test_zero_is_most_urgent_in_an_application_for_redis(
+        self, shop: Any, node: blocking.Node
+    ) -> None:
+        with shop.app.connection_for_write(transport_options={"priority_steps": [0, 9]}) as redis:
+            sent = [shop.add.apply_async([1, 1], priority=n, connection=redis) for n in (0, 9)]
+
+        urgent, other = (node.tasks.get(each.id).status().priority for each in sent)
+        assert urgent > other
+
+    def test_a_task_may_not_wait_for_another(self, shop: Any) -> None:
+        with pytest.raises(RuntimeError, match="Never call result"):
+            shop.impatient.delay().get(TIMEOUT)
+
     def test_ping(self, shop: Any) -> None:
         ((name, reply),) = shop.app.control.inspect(timeout=0.1).ping().items()
 
@@ -393,6 +428,50 @@ def test_a_restart_keeps_results_and_chords_and_repeats_only_what_it_interrupted
     assert site.journal("long") == ["started ID"] * 2
     reports = ["errback ID TimeoutError", "task_failure ID TimeoutError"]
     assert site.journal("failing") == ["started ID", *reports]
+
+
+DEATH_AFTER_RESULT = """
+def die_once(backend, *arguments, **options):
+    if not (FOLDER / "has_died").exists():
+        (FOLDER / "has_died").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    tell_chord(backend, *arguments, **options)
+
+tell_chord = app.backend.__class__.on_chord_part_return
+app.backend.__class__.on_chord_part_return = die_once
+"""
+
+FLAKY_CLUSTER = """
+import itertools, microos
+from microos.integrations import _buckets
+
+calls, process_node = itertools.count(), _buckets.process_node
+
+def fail_every_other_time():
+    if os.environ.get("INITIALIZED") and next(calls) % 2 == 0:
+        raise microos.UnavailableError("the cluster is away")
+    return process_node()
+
+_buckets.process_node = fail_every_other_time
+"""
+
+
+@pytest.mark.parametrize("fault", [DEATH_AFTER_RESULT, FLAKY_CLUSTER], ids=["death", "outage"])
+def test_a_part_that_has_succeeded_reaches_its_chord(site: Site, fault: str) -> None:
+    (site.path / "shop/tasks.py").write_text(f"{SOURCE}\n{fault}")
+    site.worker()
+
+    code = "from celery import chord\nprint(chord([add.s(1, 1)])(total.s()).get(30))"
+
+    assert site.script(code) == "[2]"
+
+
+def test_a_worker_warns_of_receivers_that_it_never_calls(site: Site) -> None:
+    (site.path / "shop/tasks.py").write_text(f"{SOURCE}\nsignals.worker_ready.connect(on_start)")
+
+    site.worker()
+
+    assert "so the receivers of worker_ready have no effect" in site.log
 
 
 def test_a_sender_says_if_no_worker_has_used_its_data_directory(site: Site) -> None:

@@ -194,6 +194,32 @@ def test_each_line_is_written_once_with_its_context(tmp_path: Path, setup: str) 
     assert "forked: True" in result.stdout or sys.platform != "linux"
 
 
+LOGROTATE = """
+attach(logging.FileHandler("out"))
+def in_task():
+    with suppress(FileExistsError):
+        os.mkdir("rotated")
+        os.rename("out", "rotated/out")
+        logger.info("after the move")
+"""
+
+
+def test_a_running_task_follows_logrotate(tmp_path: Path) -> None:
+    run(tmp_path, LOGROTATE, lines=1)
+
+    assert "after the move" in (tmp_path / "out").read_text(encoding="utf-8")
+
+
+def test_children_do_not_repeat_what_was_buffered_before_the_fork(tmp_path: Path) -> None:
+    handler = "MemoryHandler(99, logging.WARNING, logging.FileHandler('out'))"
+    setup = f"attach({handler})\nlogger.info('by %d', importer)\nin_task = lambda: logger.error('')"
+    run(tmp_path, setup, lines=1)
+
+    lines = (tmp_path / "out").read_text(encoding="utf-8").splitlines()
+    imports = [line for line in lines if line.startswith("by ")]
+    assert len(imports) == len(set(imports)) > 1
+
+
 def test_importing_again_does_not_truncate_a_log(tmp_path: Path) -> None:
     run(tmp_path, f"{SETUPS['file to overwrite']}\ndef in_main(): logger.info('begin')", lines=1)
 
