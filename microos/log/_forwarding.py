@@ -135,7 +135,8 @@ class LogForwarder:
                 if key in worker_handlers:
                     self._leave_writing_to_worker(key, handler)
                 elif type(handler) is logging.StreamHandler and worker_has_output:
-                    # If this is the root's console output, the worker has replaced it.
+                    # The import has called `basicConfig`, say, and the worker has replaced that
+                    # handler with one that prints our copy. Other loggers keep their handlers.
                     logging.root.removeHandler(handler)
         self._imported = {logger.name: _keys_of(logger) for logger in all_loggers()}
         resume_log_threads()
@@ -177,6 +178,7 @@ class LogForwarder:
         record: logging.LogRecord,
         call_handlers: Callable[[logging.Logger, logging.LogRecord], None],
     ) -> None:
+        """Call this process's handlers, and send the worker a copy that says which those were."""
         loggers = list(_propagation(logger))
         handlers = [handler for each in loggers for handler in each.handlers]
         for handler in handlers:
@@ -302,6 +304,7 @@ def emit_forwarded(data: bytes) -> None:
 
 
 def _emit(forwarded: ForwardedRecord) -> None:
+    """Emit a record. Call this in an empty context, because it sets the task's variables."""
     for name, value in forwarded.variables:
         for variable in _variables_named(name):
             variable.set(value)
@@ -326,7 +329,7 @@ def _emit(forwarded: ForwardedRecord) -> None:
 def _emit_copy(record: logging.LogRecord, forwarded: ForwardedRecord) -> None:
     """Buffer a record, and pass it through the filters and handlers that the child lacks."""
     logger = logging.getLogger(record.name)
-    remainder = logging.Logger(record.name)
+    remainder = logging.Logger(record.name)  # It isn't registered, and has no parent.
     for key, each in _keyed(logger, logger.filters).items():
         if key not in forwarded.handled:
             remainder.addFilter(each)

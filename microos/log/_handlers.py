@@ -44,7 +44,8 @@ def running_listeners() -> list[QueueListener]:
             target = vars(thread).get("_target")
             if isinstance(owner := getattr(target, "__self__", None), QueueListener):
                 listeners.append(owner)
-    # A thread deletes that attribute as it ends, so only the main thread is sure to have it.
+    # Warn if Python has renamed `_target`. A thread deletes it as it ends, so we can only tell by
+    # looking at the main thread.
     read_internal(threading.main_thread(), "_target", None, project="Python", effect=effect)
     return listeners
 

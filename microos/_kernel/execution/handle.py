@@ -46,7 +46,7 @@ class HandlerDeadline:
     """The deadline of the running handler.
 
     Args:
-        now: Reads the clock of the handler's node, from any thread.
+        now: Reads the clock of the handler's node, or a task's `AwakeClock`, from any thread.
     """
 
     __slots__ = ("deadline", "inherited_flags", "now", "waits_until")

@@ -19,6 +19,7 @@ its worker's main process would.
 | `_services.py` | Declares those functions in a worker, and `_beat.py` the schedules |
 | `_execution.py` | Runs a message in a child, or reports how the previous child has ended |
 | `_backend.py` | Stores results, and counts the parts of chords |
+| `_cluster.py` | Finds the application and the node for all of these |
 """
 
 from typing import TYPE_CHECKING

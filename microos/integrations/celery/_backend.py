@@ -117,6 +117,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             time.sleep(min(max(POLL_INTERVAL, waited / 10), interval, time_left))
 
     def iter_native(self, result: Any, interval: float = 0.5, **options: Any) -> Iterator[Any]:
+        """Wait for a group's results, polling ten times as often as Celery would."""
         results: Iterator[Any] = super().iter_native(result, interval=interval / 10, **options)
         return results
 

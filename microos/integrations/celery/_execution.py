@@ -155,6 +155,7 @@ class _Delivery:
         self._wants_requeue = requeue
 
     def handle(self) -> str:
+        """Run the task, unless it is revoked or the previous attempt has ended it."""
         request = self.request
         assignment = self._attempt.assignment
         crashes = assignment.setbacks - assignment.failures
@@ -167,7 +168,7 @@ class _Delivery:
         if terminate is not None:
             worker_state.revoked.add(request.id)
 
-        if assignment.failures:
+        if assignment.failures:  # `TASK_OPTIONS` retries no other failure.
             self._report_time_limit()
         if max(crashes, assignment.interruptions) >= RUNS_MAX:
             problem = f"the task was stopped {RUNS_MAX} times; the last time, {self._last_error()}"
@@ -178,6 +179,7 @@ class _Delivery:
         if request.revoked():
             _fail(self._task, TaskRevokedError("expired" if terminate is None else "revoked"))
         signals.task_received.send(sender=None, request=request)
+        # If `_report_loss` has let the task run again, Celery has rejected this very request.
         self._wants_requeue = False
         request.acknowledged = False
         request.execute_using_pool(self)
@@ -248,6 +250,7 @@ class _Delivery:
         request = self.request
         backend = self._task.backend
         if not self._task.acks_late:
+            # Celery's worker would have done this when the lost attempt began.
             request.acknowledge()
         try:
             raise error
@@ -296,7 +299,7 @@ class _Delivery:
                 task.__trace__ = trace.build_tracer(task.name, task, app.loader, name, app=app)
             with _soft_limit(soft_timeout, timeout_callback), _exiting_like_a_child():
                 outcome = trace.fast_trace_task(*args)
-        if timeout:
+        if timeout:  # A kill during the callbacks would report a finished task as timed out.
             self._attempt.limit_time(inf)
 
         has_failed, info, _runtime = outcome
@@ -314,6 +317,7 @@ def _fail(task: Any, error: BaseException) -> NoReturn:
 
 def _is_child() -> bool:
     """Return whether the task has a process to itself, which isn't so in a test, for example."""
+    # Only the processes that import the application for its tasks substitute its lazy nodes.
     return bool(lazy_substitutes) and threading.current_thread() is threading.main_thread()
 
 

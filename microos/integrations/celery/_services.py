@@ -40,7 +40,8 @@ def celery_services(app: str, settings: Settings | None = None) -> list[Service]
     are registered, or listed in Celery's `imports`.
 
     Args:
-        app: Where the application is, as for `celery -A`, such as `"shop.celery:app"`.
+        app: Where the application is, as for `celery -A`, such as `"shop.celery:app"`. If this
+            is empty, it is the one that has been imported already, as in a Django project.
         settings: The settings with which you open the node. Defaults to `Settings.load()`.
 
     Raises:
@@ -70,7 +71,7 @@ def celery_services(app: str, settings: Settings | None = None) -> list[Service]
     for name, task in sorted(celery.tasks.items()):
         for queue in sorted(queues):
             _declare(services, app, task.__module__, name, queue)
-    declare_schedules(services[f"{SERVICE}.beat"], celery, only and queues & set(only))
+    declare_schedules(services[f"{SERVICE}.beat"], celery, queues & set(only))
     return [service for service in services.values() if tasks_of([service])]
 
 
@@ -112,8 +113,9 @@ def load_app(target: str) -> Any:
         # Celery would set Django up again, which resets its logging, and run the system checks,
         # from one of which we may have been called.
         for fixup in read_internal(app, "_fixups", (), project="Celery", effect="startup is slow"):
-            for sender in (app, None):
-                signals.import_modules.disconnect(getattr(fixup, "on_import_modules", id), sender)
+            if receiver := getattr(fixup, "on_import_modules", None):
+                for sender in (app, None):
+                    signals.import_modules.disconnect(receiver, sender)
     app.loader.init_worker()
     app.finalize()
     return app
@@ -139,6 +141,7 @@ def _check_expectations(app: Any) -> None:
 
 def _has_own_receivers(signal: Any) -> bool:
     """Return whether a signal has receivers other than those of Celery and the bridge."""
+    # A signal holds a weak reference to each receiver, unless it was connected with `weak=False`.
     references = [reference for _, reference in getattr(signal, "receivers", ())]
     receivers = [each() if hasattr(each, "__callback__") else each for each in references]
     modules = [getattr(each, "__module__", None) or "" for each in receivers if each is not None]
@@ -160,6 +163,9 @@ def _declare(services: dict[str, Service], target: str, module: str, name: str, 
     def run(envelope: str, body: bytes) -> Any:
         return _execution.run_message(app, task, envelope, body)
 
+    # A child imports a task's function by its module and name, but `run` is a closure. So we name
+    # it `functions.KEY`, where the key holds our arguments, from which `_Functions` can declare it
+    # again. They are in hex because a dot would split the name.
     key = json.dumps([target, module, name, queue]).encode().hex()
     run.__qualname__ = f"functions.{key}"
     setattr(functions, key, run)
@@ -177,7 +183,7 @@ def _declare(services: dict[str, Service], target: str, module: str, name: str, 
 
 
 class _Functions:
-    """Lets a child process import a function, whose name says how to create it."""
+    """Declares a task's function when a child process imports it (see `_declare`)."""
 
     def __getattr__(self, key: str) -> Any:
         if not key.startswith("_"):

@@ -129,8 +129,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return {"hostname": ""}  # kombu would warn that it has fallen back to localhost.
 
     def __init__(self, client: Any, **options: Any) -> None:
-        # Beat would work, and every scheduled task would run twice. Its signal can come before
-        # this module has been loaded.
+        # `celery beat` only sends, so it would work, and every scheduled task would run twice. We
+        # look for it on the stack, because `beat_init` can be sent before this module is loaded.
         if any(frame.f_globals.get("__name__") == BEAT for frame, _ in walk_stack(None)):
             raise NotImplementedError(NO_WORKER)
         has_address = client.port or client.userid or client.virtual_host not in (None, "", "/")
