@@ -483,6 +483,9 @@ TASK_AUDIT_RECORDS = 1000
 TASK_CONCURRENCY_MAX = 4096
 TASKS_LISTED_MAX = 500
 
+TASK_FUNCTIONS_MAX = 10_000
+"""The number of task functions of one worker, which registers them all in one Raft log entry."""
+
 SCHEDULES_MAX = 1000
 SERVICE_SCHEDULES_MAX = 200
 """How many of those schedules may belong to one service."""

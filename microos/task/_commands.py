@@ -121,7 +121,7 @@ class RegisterWorker(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Unused. It keeps the later fields at their positions in stored data."""
     node_name: _Label
     functions: Annotated[
-        tuple[FunctionSpec, ...], msgspec.Meta(max_length=limits.ENDPOINTS_PER_SERVICE)
+        tuple[FunctionSpec, ...], msgspec.Meta(max_length=limits.TASK_FUNCTIONS_MAX)
     ]
     host: _Label = ""
     """Identifies the machine, whose workers divide its `cpus` among themselves."""

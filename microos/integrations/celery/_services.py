@@ -13,6 +13,7 @@ from celery.app.utils import find_app
 from celery.utils.nodenames import default_nodename
 from celery.utils.time import rate
 
+from microos._base import limits
 from microos._base.internals import read_internal
 from microos._endpoints.remote import DECLARATION
 from microos.errors import SettingsError
@@ -63,6 +64,15 @@ def celery_services(app: str, settings: Settings | None = None) -> list[Service]
     only = settings.task.only
     queues = configured_queues(celery)
     queues |= {name for name in only if name not in celery.tasks and not name.startswith("celery.")}
+
+    if len(celery.tasks) * len(queues) + len(celery.conf.beat_schedule) > limits.TASK_FUNCTIONS_MAX:
+        raise SettingsError(
+            [
+                f"{app or celery.main}: {len(celery.tasks)} tasks in {len(queues)} queues are more "
+                f"than the {limits.TASK_FUNCTIONS_MAX} combinations that a worker can serve; use "
+                "fewer queues, and select tasks by name with `--tasks`"
+            ]
+        )
 
     services = {name: Service(name) for name in (SERVICE, f"{SERVICE}.beat")}
     services[SERVICE].rpc(idempotent=True)(_new_ping())

@@ -1,0 +1,48 @@
+"""Celery applications that are large, oddly named or unlucky."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from tests.system.proc.test_celery import SOURCE, Site
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    site = Site(tmp_path)
+    yield site
+    site.close()
+
+
+def extend(site: Site, code: str) -> None:
+    (site.path / "shop/tasks.py").write_text(f"{SOURCE}\n{dedent(code)}")
+
+
+MANY_TASKS = """
+    def one(): return 1
+    app.conf.task_queues = [Queue(f"q{n}") for n in range(int(os.environ.get("QUEUES", 10)))]
+    for n in range(120):
+        app.task(name=f"shop.module{n % 20}.task{n}")(one)
+"""
+
+
+def test_a_worker_serves_hundreds_of_tasks_in_a_dozen_queues(site: Site) -> None:
+    extend(site, MANY_TASKS)
+    site.worker()
+
+    assert site.script("print(app.send_task('shop.module3.task3', queue='q9').get(30))") == "1"
+
+
+def test_a_worker_with_too_many_combinations_does_not_start(site: Site) -> None:
+    extend(site, MANY_TASKS)
+
+    status, output = site.run("microos", "run", "shop.tasks:app", QUEUES="100")
+
+    assert status != 0
+    assert "in 102 queues" in output
