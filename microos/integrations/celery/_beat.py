@@ -14,7 +14,7 @@ from celery.beat import Scheduler
 from microos._endpoints.remote import DECLARATION
 from microos.errors import SettingsError
 from microos.integrations.celery._cluster import logger
-from microos.integrations.celery._routing import as_word
+from microos.integrations.celery._routing import as_word, usable_name
 from microos.service._service import Service
 from microos.task._cron import CATCH_UP_MIN
 
@@ -48,13 +48,14 @@ def declare_schedules(service: Service, app: Any, selectors: Iterable[str]) -> N
     deadline = app.conf.get("beat_cron_starting_deadline")
     catch_up = inf if deadline is None else max(deadline, CATCH_UP_MIN)
     for name, entry in scheduler.schedule.items():
+        function_name = usable_name(f"{service.name}.{as_word(name)}", service.name)
         try:
             expression, timezone = _as_cron(entry.schedule)
             declare = service.cron(
                 expression,
                 timezone=timezone,
                 catch_up=catch_up,
-                name=as_word(name)[:100],
+                name=function_name.rpartition(".")[2],
                 executor="thread",
             )
             function = declare(_sender_of(scheduler, entry))

@@ -17,7 +17,7 @@ from microos.errors import LimitError, MicroosError, RejectedError
 from microos.integrations.celery._cluster import RETENTION, URL, bridged_apps, with_node
 from microos.integrations.celery._routing import SERVICE
 
-_ping = remote(f"{SERVICE}.ping", returns=str, idempotent=True)
+_ping = remote(f"{SERVICE}.answer_ping", returns=str, idempotent=True)
 
 _thread = threading.local()
 """Holds the replies to a thread's latest command, which Celery collects in the same thread."""

@@ -14,7 +14,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
+from hashlib import sha256
 from typing import Any
+
+from microos._base import limits
+from microos.task._record import check_task_name
 
 SERVICE = "celery"
 
@@ -23,7 +28,20 @@ DEFAULT_QUEUE = "celery"
 
 def function_name(task: str, queue: str) -> str:
     name = f"{SERVICE}.{task.removeprefix('celery.')}"  # Celery's built-in tasks have this prefix.
-    return name if queue == DEFAULT_QUEUE else f"{name}@{as_word(queue)}"
+    if queue != DEFAULT_QUEUE:
+        name = f"{name}@{as_word(queue)}"
+    return usable_name(name, SERVICE)
+
+
+def usable_name(name: str, service: str) -> str:
+    """Return a function's name or, if microos would reject it, a similar one in `service`."""
+    with suppress(ValueError):
+        check_task_name(name)
+        if len(name) <= limits.NAME_LENGTH:
+            return name
+    similar = re.sub(r"[^\w@-]", "_", name.removeprefix(f"{service}."))[-90:]
+    digest = sha256(name.encode(errors="surrogatepass")).hexdigest()[:12]
+    return f"{service}.{similar}-{digest}"
 
 
 def as_word(text: str) -> str:

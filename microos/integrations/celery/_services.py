@@ -155,10 +155,10 @@ def _has_own_receivers(signal: Any) -> bool:
 
 
 def _new_ping() -> Callable[[], str]:
-    def ping() -> str:
+    def answer_ping() -> str:  # Many applications have a task named `ping`.
         return str(default_nodename(None))
 
-    return ping
+    return answer_ping
 
 
 def _declare(services: dict[str, Service], target: str, module: str, name: str, queue: str) -> None:

@@ -46,3 +46,26 @@ def test_a_worker_with_too_many_combinations_does_not_start(site: Site) -> None:
 
     assert status != 0
     assert "in 102 queues" in output
+
+
+def test_any_name_will_do(site: Site) -> None:
+    extend(
+        site,
+        """
+        import celery.contrib.testing.tasks
+        from celery.schedules import crontab
+        NAMES = ["Send it.", "Send it*", "a..b", "x" * 130 + "1", "x" * 130 + "2", "x." * 70 + "y"]
+        def own_name(self): return self.name
+        for name in NAMES:
+            app.task(name=name, bind=True)(own_name)
+            app.add_periodic_task(crontab(0, 0, 1, 1), note.s(name))
+        """,
+    )
+    site.worker()
+
+    answers = site.script(
+        "names = [app.send_task(name, queue='bulk').get(30) for name in NAMES]\n"
+        "print(names == NAMES, app.send_task('celery.ping').get(30), len(app.control.ping()))"
+    )
+
+    assert answers == "True pong 1"
