@@ -18,18 +18,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from math import inf
 from typing import Any
 from uuid import uuid4
 
 import msgspec
 from celery import states
+from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import ResultSet, allow_join_result
 from kombu.utils.encoding import ensure_bytes
 
+from microos._base import limits
+from microos._base.telemetry.log_record import safe_excerpt
+from microos.errors import LimitError
 from microos.integrations.celery._cluster import (
     RETENTION,
     URL,
@@ -84,6 +89,35 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def delete(self, key: bytes) -> None:
         with_node(lambda node: self._results(node).delete(key))
+
+    def store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **options: Any,
+    ) -> Any:
+        """Store a task's state, with fewer details if they are too large.
+
+        If a failure can't be stored, Celery doesn't call the error callbacks either, and whoever
+        waits for the result waits forever.
+        """
+        store = partial(super().store_result, task_id, state=state, **options)
+        try:
+            return store(result, traceback=traceback, request=request)
+        except LimitError as error:
+            if error.reason != "size":
+                raise
+        # The request adds the IDs of all tasks that this one has sent, and perhaps its arguments.
+        logger.warning("the state of %s is too large, so we omit its details", task_id)
+        try:
+            return store(result, request=Context())
+        except LimitError as error:
+            if state not in states.EXCEPTION_STATES:
+                raise
+            return store(error, request=Context())
 
     def wait_for_pending(
         self,
@@ -148,6 +182,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if not (group and request.id):
             return
         outcome = ensure_bytes(self.encode([state, self.encode_result(result, state)]))
+        if state in states.EXCEPTION_STATES and len(outcome) > limits.TASK_VALUE_MAX // 2:
+            # Unlike a result that is too large, a failure has no other way to reach its chord.
+            excerpt = LimitError(f"the error is too large: {safe_excerpt(result, 1000)}")
+            outcome = ensure_bytes(self.encode([state, self.encode_result(excerpt, state)]))
         position = inf if request.group_index is None else request.group_index
         part = _Part(str(request.id), position, outcome)
         counter = f"{group}/slots"

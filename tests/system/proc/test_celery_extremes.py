@@ -69,3 +69,32 @@ def test_any_name_will_do(site: Site) -> None:
     )
 
     assert answers == "True pong 1"
+
+
+def test_an_outcome_is_stored_even_if_its_details_are_too_large(site: Site) -> None:
+    extend(
+        site,
+        """
+        app.conf.result_extended = True
+
+        @app.task
+        def verbose():
+            raise ValueError("x" * 1_100_000)
+
+        @app.task
+        def echo(text):
+            return text
+        """,
+    )
+    site.worker()
+
+    outcomes = site.script(
+        "from celery import chord\n"
+        "alone = verbose.apply_async(task_id='alone', link_error=errback.s())\n"
+        "body = chord([verbose.s()])(total.s())\n"
+        "errors = [each.get(30, propagate=False) for each in (alone, body)]\n"
+        "print(*[type(each).__name__ for each in errors], len(echo.delay('x' * 600_000).get(30)))"
+    )
+
+    assert outcomes == "LimitError ChordError 600000"
+    assert site.journal("alone") == ["errback ID ValueError", "task_failure ID ValueError"]
