@@ -17,6 +17,8 @@ from microos.errors import LimitError, MicroosError, RejectedError
 from microos.integrations.celery._cluster import RETENTION, URL, bridged_apps, with_node
 from microos.integrations.celery._routing import SERVICE
 
+WAITING_STATES = (states.PENDING, states.RETRY)
+
 _ping = remote(f"{SERVICE}.answer_ping", returns=str, idempotent=True)
 
 _thread = threading.local()
@@ -92,7 +94,7 @@ def _revoke(ids: list[str], *, terminate: bool) -> None:
     for id in ids:
         # The message may wait for a long time, and a task that hasn't been sent may never be.
         for app in bridged_apps():
-            if app.conf.result_backend and app.backend.get_state(id) == states.PENDING:
+            if app.conf.result_backend and app.backend.get_state(id) in WAITING_STATES:
                 app.backend.mark_as_revoked(id, "revoked")
         with suppress(RejectedError):  # It has no message under that ID.
             _bring_forward(id)

@@ -98,3 +98,17 @@ def test_an_outcome_is_stored_even_if_its_details_are_too_large(site: Site) -> N
 
     assert outcomes == "LimitError ChordError 600000"
     assert site.journal("alone") == ["errback ID ValueError", "task_failure ID ValueError"]
+
+
+def test_revoking_a_task_that_waits_for_its_retry_ends_the_wait_for_its_result(site: Site) -> None:
+    extend(site, "@app.task(bind=True)\ndef later(self): raise self.retry(countdown=3600)")
+    site.worker()
+
+    state = site.script(
+        "result = later.delay()\n"
+        "while result.state != 'RETRY': time.sleep(0.02)\n"
+        "result.revoke()\n"
+        "print(result.state)"
+    )
+
+    assert state == "REVOKED"
