@@ -87,6 +87,7 @@ from microos.task._child_messages import (
     ChildLog,
     ChildLogLevels,
     ChildOpened,
+    ChildPreparing,
     ChildProgress,
     ChildReady,
     ChildRegistered,
@@ -267,6 +268,9 @@ class _Parent:
 
     def on_time_limit(self, seconds: float) -> None:
         self.send(ChildTimeLimit(seconds))
+
+    def on_preparing(self, is_preparing: bool) -> None:
+        self.send(ChildPreparing(is_preparing))
 
     def on_return(self) -> None:
         self.send(ChildReturned())

@@ -103,6 +103,9 @@ class AttemptListener(Protocol):
     def on_time_limit(self, seconds: float) -> None:
         """Called in the function's thread, if it replaces its timeout with one that starts now."""
 
+    def on_preparing(self, is_preparing: bool) -> None:
+        """Called in the function's thread, before and after it sets up its process."""
+
     def on_return(self) -> None:
         """Called in the function's thread, before its return value is encoded."""
 
@@ -374,6 +377,10 @@ class LocalAttempt:
     def limit_time(self, seconds: float) -> None:
         """Have a child killed after so many seconds from now, instead of at its timeout."""
         self._listener.on_time_limit(seconds)
+
+    def note_preparing(self, is_preparing: bool) -> None:
+        """Say whether the death of a child would be a failure to start, rather than a crash."""
+        self._listener.on_preparing(is_preparing)
 
     @property
     def is_saga(self) -> bool:

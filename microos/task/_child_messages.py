@@ -132,6 +132,12 @@ class ChildRegistered(NamedTuple):
     """The current seeds. Those in `ChildSetup` may all have been replaced since."""
 
 
+class ChildPreparing(NamedTuple):
+    """Whether the running attempt is still setting up the process, and hasn't begun its task."""
+
+    is_preparing: bool
+
+
 class ChildTimeLimit(NamedTuple):
     """The running attempt replaces its function's timeout with one that starts now."""
 

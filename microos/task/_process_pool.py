@@ -52,6 +52,7 @@ from microos.task._child_messages import (
     ChildLog,
     ChildLogLevels,
     ChildOpened,
+    ChildPreparing,
     ChildProgress,
     ChildReady,
     ChildRegistered,
@@ -425,6 +426,8 @@ class _Child:
             case ChildReady():
                 self.is_ready = True
                 self.wake()
+            case ChildPreparing(is_preparing):
+                self.is_ready = not is_preparing
             case ChildFailed():
                 # Nobody is woken yet, because `_supervise` does that once the child has exited.
                 self.failure = message
@@ -542,6 +545,8 @@ class _ProcessAttempt:
         if child.has_returned:
             problem = f"the function returned, but {child.describe_exit()}"
             return AttemptEnd(AttemptOutcome("succeeded", problem))
+        if not child.is_ready:
+            return self._failure_to_start(child)
         if not was_killed:
             return AttemptEnd(AttemptOutcome("crashed", child.describe_exit()))
         if self._stop_reason:

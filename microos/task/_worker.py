@@ -543,6 +543,9 @@ class _ProgressReporter:
     def on_time_limit(self, seconds: float) -> None:
         pass  # A thread can't be stopped.
 
+    def on_preparing(self, is_preparing: bool) -> None:
+        pass  # There is no child that could die.
+
     def on_return(self) -> None:
         pass
 

@@ -97,7 +97,8 @@ def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
     attempt = running_attempt.get()
     assert attempt is not None
     try:
-        _initialize_process(app)
+        if _is_child():  # Any other process has other work too, so we leave it as it is.
+            _prepare_child(app)
         delivery = _Delivery(app, task, attempt, json.loads(envelope), body)
     except Exception as error:
         # Usually, the serializer isn't accepted. Whoever waits for the result should be told.
@@ -308,10 +309,18 @@ def _exiting_like_a_child() -> Iterator[None]:
 
 
 @cache
+def _prepare_child(app: Any) -> None:
+    """Initialize this child. If that kills it, the task hasn't started, and so must not fail."""
+    attempt = running_attempt.get()
+    assert attempt is not None
+    attempt.note_preparing(True)
+    with _exiting_like_a_child():
+        _initialize_process(app)
+    attempt.note_preparing(False)
+
+
 def _initialize_process(app: Any) -> None:
     """Prepare this process as Celery would a worker and then its child, with their signals."""
-    if not _is_child():
-        return  # The process has other work too, so we leave it as it is.
     name = default_nodename(None)
     worker = WorkerStandIn(app, name)
     signals.celeryd_init.send(sender=name, instance=worker, conf=app.conf, options={})

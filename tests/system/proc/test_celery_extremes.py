@@ -112,3 +112,20 @@ def test_revoking_a_task_that_waits_for_its_retry_ends_the_wait_for_its_result(s
     )
 
     assert state == "REVOKED"
+
+
+@pytest.mark.parametrize("death", ["os.kill(os.getpid(), signal.SIGKILL)", "sys.exit(3)"])
+def test_a_child_that_dies_while_it_initializes_costs_no_task(site: Site, death: str) -> None:
+    extend(
+        site,
+        f"""
+        @signals.worker_process_init.connect
+        def load_model(**_):
+            if not (FOLDER / "has_died").exists():
+                (FOLDER / "has_died").touch()
+                {death}
+        """,
+    )
+    site.worker()
+
+    assert site.script("print(add.delay(1, 2).get(30))") == "3"
