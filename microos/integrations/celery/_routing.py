@@ -45,8 +45,8 @@ def usable_name(name: str, service: str) -> str:
 
 
 def as_word(text: str) -> str:
-    """Replace the characters that a function's name can't contain."""
-    return re.sub(r"[.*]", "_", text)
+    """Replace the dots, which would make the text before them part of a service's name."""
+    return text.replace(".", "_")
 
 
 def configured_queues(app: Any) -> set[str]:
