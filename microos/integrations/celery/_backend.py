@@ -19,6 +19,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from hashlib import sha256
 from math import inf
 from typing import Any
 from uuid import uuid4
@@ -212,11 +213,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if chord.size is None:
             with_node(lambda node: self._chords(node, _Chord).delete(group))
         elif chord.starter == us:
-            self._start_body(request, sorted(parts.values(), key=lambda each: each.position))
+            self._start_body(request, sorted(parts.values(), key=lambda each: each.position), us)
             with_node(lambda node: self._chords(node, _Chord).delete(group))
             with_node(lambda node: self._chords(node, _Part).delete_many([counter, *keys]))
 
-    def _start_body(self, request: Any, parts: list[_Part]) -> None:
+    def _start_body(self, request: Any, parts: list[_Part], starter: str) -> None:
         """Send the body with the parts' results, or fail it and call its error callbacks."""
         body = self.app.signature(request.chord)
         try:
@@ -224,7 +225,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             if (header := self.restore_group(request.group, cache=False)) is not None:
                 with allow_join_result():
                     results = header.join_native(timeout=self.app.conf.result_chord_join_timeout)
-            body.delay(results)
+            # If we die now, our next attempt sends the body again. The transport takes a message
+            # with the same ID and tag for the same message.
+            tag = sha256(f"{request.group}/{starter}".encode()).hexdigest()[:32]
+            body.apply_async((results,), delivery_tag=tag)
         except Exception as error:
             logger.error("the chord %s has failed: %s", request.group, error)
             failure = error

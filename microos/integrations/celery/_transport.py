@@ -161,18 +161,19 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
         tasks = node.tasks.with_options(id=GeneratedId(id), at=due, priority=priority)
         handle = tasks.enqueue(function, envelope, body)
         # It may be our own earlier try, whose acknowledgment was lost.
-        return bool(handle.created or id != plain_id or _is_stored_in(handle, envelope))
+        return bool(handle.created or id != plain_id or _is_stored_in(handle, tag))
 
-    plain_id = str(headers["id"])
+    plain_id, tag = str(headers["id"]), message["properties"]["delivery_tag"]
     with suppress(ConflictError):  # The ID belongs to another function.
         if not headers.get("retries") and with_node(partial(enqueue, id=plain_id)):
             return
-    with_node(partial(enqueue, id=f"{plain_id}:{message['properties']['delivery_tag'][:12]}"))
+    with_node(partial(enqueue, id=f"{plain_id}:{tag[:12]}"))
 
 
-def _is_stored_in(handle: Any, envelope: str) -> bool:
+def _is_stored_in(handle: Any, tag: str) -> bool:
     with suppress(RejectedError):  # The task is gone, or we may not read it.
-        return envelope in handle.details().arguments.values()
+        arguments = handle.details().arguments.values()
+        return any(isinstance(each, str) and tag in each for each in arguments)
     return False
 
 

@@ -129,3 +129,29 @@ def test_a_child_that_dies_while_it_initializes_costs_no_task(site: Site, death:
     site.worker()
 
     assert site.script("print(add.delay(1, 2).get(30))") == "3"
+
+
+@pytest.mark.parametrize("body", ["first", "first | total.s()"])
+def test_a_chords_body_runs_once_if_the_child_that_has_sent_it_dies(site: Site, body: str) -> None:
+    extend(
+        site,
+        """
+        @signals.after_task_publish.connect
+        def die_once(headers, **_):
+            if headers["id"] == "body" and not (FOLDER / "has_died").exists():
+                (FOLDER / "has_died").touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+        """,
+    )
+    site.worker()
+
+    site.script(
+        "from celery import chord\n"
+        "import microos.blocking\n"
+        "first = total.s().set(task_id='body')\n"
+        f"chord([add.s(1, 1).set(task_id='part')])({body}).get(30)\n"
+        "microos.blocking.current_node().tasks.get('part').result(timeout=30)\n"
+        "total.delay([]).get(30)  # The queue is in order, so a second body would have run too."
+    )
+
+    assert site.journal("body") == ["total ID"]
