@@ -139,10 +139,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             if on_message is not None and meta != previous:
                 on_message(meta)
             previous = meta
+            # This raises the error of an earlier task in the chain, so it has to come first. The
+            # caller would otherwise get either that or a `ChordError`, depending on the timing.
+            if on_interval is not None and meta["status"] != states.SUCCESS:
+                on_interval()
             if meta["status"] in states.READY_STATES:
                 return result.maybe_throw(propagate=propagate, callback=callback)
-            if on_interval is not None:
-                on_interval()
             waited = time.monotonic() - started
             time_left = inf if timeout is None else timeout - waited
             if time_left <= 0:
