@@ -56,6 +56,7 @@ def test_any_name_will_do(site: Site) -> None:
         from celery.schedules import crontab
         NAMES = ["Send it.", "Send it*", "a..b", "x" * 130 + "1", "x" * 130 + "2", "x." * 70 + "y"]
         def own_name(self): return self.name
+        app.conf.task_queues.append(Queue("q" * 130))
         for name in NAMES:
             app.task(name=name, bind=True)(own_name)
             app.add_periodic_task(crontab(0, 0, 1, 1), note.s(name))
