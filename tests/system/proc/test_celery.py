@@ -496,7 +496,7 @@ def test_an_outcome_is_stored_even_if_its_details_are_too_large(site: Site) -> N
             raise ValueError("x" * 1_100_000)
 
         @app.task
-        def echo(text):
+        def same(text):
             return text
         """,
     )
@@ -507,7 +507,7 @@ def test_an_outcome_is_stored_even_if_its_details_are_too_large(site: Site) -> N
         "alone = verbose.apply_async(task_id='alone', link_error=errback.s())\n"
         "body = chord([verbose.s()])(total.s())\n"
         "errors = [each.get(30, propagate=False) for each in (alone, body)]\n"
-        "print(*[type(each).__name__ for each in errors], len(echo.delay('x' * 600_000).get(30)))"
+        "print(*[type(each).__name__ for each in errors], len(same.delay('x' * 600_000).get(30)))"
     )
 
     assert outcomes == "LimitError ChordError 600000"
