@@ -14,6 +14,7 @@ from celery.app.utils import find_app
 from celery.utils.nodenames import default_nodename
 from celery.utils.time import rate
 
+from microos._base import limits
 from microos._base.internals import read_internal
 from microos._endpoints.remote import DECLARATION
 from microos.errors import SettingsError
@@ -65,6 +66,15 @@ def celery_services(app: str, settings: Settings | None = None) -> list[Service]
     only = settings.task.only
     queues = configured_queues(celery)
     queues |= {name for name in only if name not in celery.tasks and not name.startswith("celery.")}
+
+    if len(celery.tasks) * len(queues) + len(celery.conf.beat_schedule) > limits.TASK_FUNCTIONS_MAX:
+        raise SettingsError(
+            [
+                f"{app or celery.main}: {len(celery.tasks)} tasks in {len(queues)} queues are more "
+                f"than the {limits.TASK_FUNCTIONS_MAX} combinations that a worker can serve; use "
+                "fewer queues, and select tasks by name with `--tasks`"
+            ]
+        )
 
     services = {name: Service(name) for name in (SERVICE, f"{SERVICE}.beat")}
     services[SERVICE].rpc(idempotent=True)(_new_ping())
@@ -149,10 +159,10 @@ def _has_own_receivers(signal: Any) -> bool:
 
 
 def _new_ping() -> Callable[[], str]:
-    def ping() -> str:
+    def answer_ping() -> str:  # Many applications have a task named `ping`.
         return str(default_nodename(None))
 
-    return ping
+    return answer_ping
 
 
 def _declare(services: dict[str, Service], target: str, module: str, name: str, queue: str) -> None:
@@ -179,7 +189,7 @@ def _declare(services: dict[str, Service], target: str, module: str, name: str, 
     declare = services[service].task(name=function, raises=[_execution.ExpectedFailure], **options)
     endpoint = getattr(declare(run), DECLARATION)
     endpoint.selectors.update((name, queue))
-    endpoint.options = replace(endpoint.options, shared_queue=queue)
+    endpoint.options = replace(endpoint.options, shared_queue=queue[: limits.NAME_LENGTH])
 
 
 class _Functions:
