@@ -141,6 +141,13 @@ def in_main():
     at_end = attach_queue().stop
 """
 
+LISTENER_IN_MAIN = """
+records = queue.Queue()
+attach(QueueHandler(records))
+listener = QueueListener(records, logging.FileHandler("out"))
+in_main, at_end = listener.start, listener.stop
+"""
+
 SETUPS = {
     "file": "attach(logging.FileHandler('out'))",
     "file to overwrite": "attach(logging.FileHandler('out', 'w'))",
@@ -150,6 +157,7 @@ SETUPS = {
     "timed": TIMED,
     "queue": "import atexit\natexit.register(attach_queue().stop)",
     "queue in task": QUEUE_IN_TASK,
+    "listener in main": LISTENER_IN_MAIN,
     "lock file": LOCKING,
     "dictConfig": f"{DICT_CONFIG}\non_import = in_task = configure",
     "factory": f"{FACTORY}\non_import = configure",
