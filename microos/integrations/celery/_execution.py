@@ -173,9 +173,14 @@ class _Delivery:
             self._report_time_limit()
         if max(crashes, assignment.interruptions) >= RUNS_MAX:
             problem = f"the task was stopped {RUNS_MAX} times; the last time, {self._last_error()}"
-            return self._report_loss(MaxRetriesExceededError(problem)) or ""
-        if crashes and (state := self._report_loss(WorkerLostError(self._last_error()))):
-            return state
+            loss: Exception = MaxRetriesExceededError(problem)
+            self._report_loss(loss)
+            return self._state_after(loss)
+        if crashes:
+            loss = WorkerLostError(self._last_error())
+            self._report_loss(loss)
+            if not self._wants_requeue:
+                return self._state_after(loss)
 
         if request.revoked():
             _fail(self._task, TaskRevokedError("expired" if terminate is None else "revoked"))
@@ -246,10 +251,9 @@ class _Delivery:
             )
         _fail(self._task, error)
 
-    def _report_loss(self, error: Exception) -> str | None:
-        """Let Celery decide. Return None to run the task again, or its state if it didn't fail."""
+    def _report_loss(self, error: Exception) -> None:
+        """Tell Celery, which fails the task, retries it, or rejects it to have it run again."""
         request = self.request
-        backend = self._task.backend
         if not self._task.acks_late:
             # Celery's worker would have done this when the lost attempt began.
             request.acknowledge()
@@ -257,9 +261,11 @@ class _Delivery:
             raise error
         except Exception:
             request.on_failure(ExceptionInfo())
-        if self._wants_requeue:
-            return None
 
+    def _state_after(self, loss: Exception) -> str:
+        """Return the state of a lost task that won't run again here, or raise if it has failed."""
+        request = self.request
+        backend = self._task.backend
         has_state = self._app.conf.result_backend and not request.ignore_result
         meta = backend.get_task_meta(request.id) if has_state else {"status": states.FAILURE}
         if meta["status"] == states.SUCCESS and request.chord:
@@ -267,7 +273,7 @@ class _Delivery:
             backend.on_chord_part_return(self._context(), states.SUCCESS, meta["result"])
         if meta["status"] in (states.SUCCESS, states.RETRY):  # The latter: `retry_on_worker_lost`.
             return str(meta["status"])
-        _fail(self._task, error)
+        _fail(self._task, loss)
 
     # What `Request` needs of a pool.
 

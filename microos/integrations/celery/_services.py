@@ -60,7 +60,7 @@ def celery_services(app: str, settings: Settings | None = None) -> list[Service]
     if not is_our_url(celery.conf.broker_write_url):
         raise SettingsError([f'{app}: its tasks go to another broker; set broker_url to "{URL}"'])
     celery.connection_for_write().transport  # noqa: B018 - This checks the rest of the URL.
-    _check_expectations(celery)
+    _check_expectations(celery, settings)
 
     # As with `celery worker -Q`, a worker can ask for a queue that no setting mentions.
     only = settings.task.only
@@ -131,7 +131,7 @@ def load_app(target: str) -> Any:
     return app
 
 
-def _check_expectations(app: Any) -> None:
+def _check_expectations(app: Any, settings: Settings) -> None:
     """Name what the application relies on, but only Celery's own worker would do."""
     ignored = [
         f"the receivers of {name}"
@@ -144,6 +144,10 @@ def _check_expectations(app: Any) -> None:
         ignored.append("worker_pool")
     if ignored:
         logger.warning("there is no Celery worker, so %s have no effect", ", ".join(ignored))
+
+    has_limits = any(task.time_limit or task.soft_time_limit for task in app.tasks.values())
+    if has_limits and settings.task.executor == "thread":
+        logger.warning('time limits have no effect, because task.executor is "thread"')
 
     if app.conf.task_protocol != 2:
         raise SettingsError([f"task_protocol: {URL} only supports version 2; remove this setting"])

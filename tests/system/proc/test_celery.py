@@ -467,12 +467,14 @@ def test_a_part_that_has_succeeded_reaches_its_chord(site: Site, fault: str) -> 
     assert site.script(code) == "[2]"
 
 
-def test_a_worker_warns_of_receivers_that_it_never_calls(site: Site) -> None:
+def test_a_worker_warns_of_what_it_ignores(site: Site) -> None:
     (site.path / "shop/tasks.py").write_text(f"{SOURCE}\nsignals.worker_ready.connect(on_start)")
 
-    site.worker()
+    site.worker(MICROOS_TASK__EXECUTOR="thread")
 
     assert "so the receivers of worker_ready have no effect" in site.log
+    assert "time limits have no effect" in site.log
+    assert site.script("print(add.delay(1, 2).get(30))") == "3"
 
 
 def test_a_sender_says_if_no_worker_has_used_its_data_directory(site: Site) -> None:
