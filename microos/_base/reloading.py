@@ -3,6 +3,10 @@
 The PID stays, so a process manager notices nothing. The data and the running `def` tasks stay too,
 because they belong to the agent and the task runner, which wait for the next worker as under any
 server.
+
+Only a worker with an open node can tell those two to stop, and wait for them. If it exited without
+that, a container would end with it, and kill them. So once the old node has closed for a reload, a
+request to stop waits until the next execution has opened its own.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import os
 import signal
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
@@ -32,6 +37,14 @@ class Invocation:
         inherited = os.environ.pop(VARIABLE, "")
         self._directory, self._children = json.loads(inherited or "null") or (_directory(), [])
         self._terminals = [descriptor for descriptor in (0, 1, 2) if os.isatty(descriptor)]
+        self.is_repeated = bool(inherited)
+        self.must_repeat = False
+        """Whether the node has closed for a reload, which a request to stop can no longer undo."""
+
+    def decide(self, *, stops: bool) -> bool:
+        """Note whether the closing node stops the agent and the runner, and return that."""
+        self.must_repeat = not stops
+        return stops
 
     def has_lost_terminal(self) -> bool:
         """Return whether SIGHUP has its original meaning, and so should stop the command."""
@@ -52,7 +65,7 @@ class Invocation:
         for pid in self._children:
             threading.Thread(target=collect, args=[pid], name="microos-reaper", daemon=True).start()
 
-    def repeat(self) -> NoReturn:
+    def repeat(self, should_stop: Callable[[], bool]) -> NoReturn:
         """Run the exit hooks, and replace this program with a new run of the same command."""
         run_exit_hooks()
         for stream in (sys.stdout, sys.stderr):
@@ -64,6 +77,8 @@ class Invocation:
         environment[VARIABLE] = json.dumps([self._directory, children])
         self.enter_directory()
         signal.pthread_sigmask(signal.SIG_BLOCK, HELD_SIGNALS)
+        if should_stop():
+            signal.raise_signal(signal.SIGTERM)  # It remains pending for the next execution.
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
 
 

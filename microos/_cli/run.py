@@ -15,7 +15,7 @@ import signal
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from inspect import unwrap
@@ -186,15 +186,24 @@ def _serve_here(process: ServiceProcess, invocation: Invocation) -> int:
         # Without `def` tasks, the companions would only cost memory.
         if has_process_tasks(services, process.settings.task):
             declare_dedicated_worker(
-                services[0].name, lambda: not requests.is_reload, has_process_tasks=True
+                services[0].name,
+                is_stopping=lambda: invocation.decide(stops=not requests.is_reload),
+                has_process_tasks=True,
             )
         invocation.collect_children()
+        handlers.enter_context(requests.from_signals())  # They have to outlast the node.
 
-    with signal_handlers({signal.SIGHUP: on_hangup}):
+    process = replace(
+        process, requests=requests, on_imported=on_imported, cancels_open=not invocation.is_repeated
+    )
+    with signal_handlers({signal.SIGHUP: on_hangup}), ExitStack() as handlers:
+        if invocation.is_repeated:
+            handlers.enter_context(requests.from_signals())
         signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_SIGNALS)
-        code = replace(process, requests=requests, on_imported=on_imported)(link=None)
-        if requests.is_reload and code != INTERRUPTED:
-            invocation.repeat()
+        code = process(link=None)
+        is_reload = requests.is_reload or invocation.must_repeat
+        if is_reload and code != INTERRUPTED and not requests.abort:
+            invocation.repeat(should_stop=lambda: not requests.is_reload)
     return code
 
 
@@ -246,6 +255,8 @@ class ServiceProcess:
     requests: StopRequests | None = None
     """Where the requests to stop arrive if there is no supervisor."""
     on_imported: Callable[[Sequence[Service]], object] | None = None
+    cancels_open: bool = True
+    """Whether a request to stop interrupts the node's startup."""
 
     def __call__(self, link: WorkerLink | None) -> int:
         self.start_logging()
@@ -270,6 +281,11 @@ class ServiceProcess:
         # Imported here because a supervisor needs neither trio nor the node.
         from microos._node.startup.open import opener
 
+        # `exit_soon` starts a timer that kills the process if application code keeps it alive. It
+        # starts on an abort, and otherwise once the node has stopped.
+        stop_requests = (self.requests or StopRequests()) if link is None else link.requests
+        stop_requests.callbacks.append(partial(_exit_soon_if_aborted, stop_requests))
+
         services, settings = self._import_services()
         middleware = [import_target(target, "a function", callable) for target in self.middleware]
         front_end = self.front_end or choose_front_end(services, middleware)
@@ -286,17 +302,16 @@ class ServiceProcess:
         )
         server = daemon.http_server(self.http)
         reporter = _StartupReporter(services, front_end, link, self.waits_for_schedules)
-        stop_requests = (self.requests or StopRequests()) if link is None else link.requests
-
-        # `exit_soon` starts a timer that kills the process if application code keeps it alive. It
-        # starts on an abort, and otherwise once the node has stopped.
-        stop_requests.callbacks.append(partial(_exit_soon_if_aborted, stop_requests))
 
         async def run_node(make_adapter: AdapterFactory) -> int:
             try:
                 node_manager = open_node(make_adapter)
                 return await daemon.serve(
-                    node_manager, stop_requests, server, reporter.on_open, cancels_open=True
+                    node_manager,
+                    stop_requests,
+                    server,
+                    reporter.on_open,
+                    cancels_open=self.cancels_open,
                 )
             finally:
                 if not stop_requests.abort:  # An abort has started the timer, so don't reset it.

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
+from microos._base import reloading
+
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
@@ -25,6 +27,8 @@ def make_terminable() -> None:
     The kernel discards a signal for PID 1 unless it is handled or blocked, and a container runtime
     sends only one. `deploy/Dockerfile` therefore blocks SIGTERM while Python is starting.
     """
+    if reloading.VARIABLE in os.environ:
+        return  # The command unblocks the signal once it can finish its reload first.
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda number, frame: os._exit(128 + number))
     # This delivers a pending signal, so it must come after the handler.

@@ -56,6 +56,16 @@ def in_thread(name: str) -> None:
     work(name)
 """
 
+LINGERING = """
+import atexit
+
+def linger():
+    if os.getpid() == imported_in and (ROOT / "linger").exists():
+        print("lingering")
+        while (ROOT / "linger").exists():
+            time.sleep(0.05)
+"""
+
 ENQUEUE = """
 import sys, microos.blocking, mysite.tasks
 with microos.blocking.open(client=True) as node:
@@ -181,6 +191,32 @@ def test_sigterm_turns_a_reload_into_a_graceful_stop(command: str, site: Deploym
     worker.send_signal(signal.SIGHUP)  # This neither aborts the stop nor undoes it.
 
     site.finish("slow")
+    assert worker.wait(TIMEOUT) == 0
+    assert not live_processes(site.root / "data")
+
+
+@pytest.mark.parametrize("moment", ["atexit.register(linger)", "linger()"], ids=["exit", "import"])
+@pytest.mark.parametrize("command", [DJANGO, RUN])
+def test_sigterm_between_two_releases_still_waits_for_the_tasks(
+    command: str, moment: str, site: Deployment
+) -> None:
+    site.deploy("two", LINGERING + moment)
+    worker = site.start_worker(command)
+    site.begin("task")
+    (site.root / "linger").touch()
+    worker.send_signal(signal.SIGHUP)
+    site.wait_for_log("lingering")
+
+    worker.terminate()
+    (site.root / "linger").unlink()
+
+    # A container ends with its first process, and would take the task and the agent along.
+    def is_waiting() -> bool:
+        assert worker.poll() is None
+        return [each.phase for each in site.processes("worker")] == ["dismissing"]
+
+    eventually(is_waiting, "the worker waits for its task")
+    site.finish("task")
     assert worker.wait(TIMEOUT) == 0
     assert not live_processes(site.root / "data")
 

@@ -35,6 +35,7 @@ class Command(BaseCommand):  # type: ignore[misc]
     def handle(self, *arguments: Any, **options: Any) -> None:
         self._invocation = Invocation()
         self._request = ""  # It becomes "stop" or "reload", and a reload can become a stop.
+        self._must_open = self._invocation.is_repeated  # Until then, a request only gets noted.
         signal.signal(signal.SIGHUP, self._on_hangup)
         signal.signal(signal.SIGTERM, self._on_stop)
         if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # A shell's `&` has it ignored.
@@ -48,8 +49,8 @@ class Command(BaseCommand):  # type: ignore[misc]
                 self._serve()
         except MicroosError as error:
             raise CommandError(str(error)) from error
-        if self._request == "reload":
-            self._invocation.repeat()
+        if self._request == "reload" or self._invocation.must_repeat:
+            self._invocation.repeat(should_stop=lambda: self._request == "stop")
 
     def _serve(self) -> None:
         try:
@@ -57,10 +58,14 @@ class Command(BaseCommand):  # type: ignore[misc]
             services = all_services()
             declare_dedicated_worker(
                 services[0].name,
-                is_stopping=lambda: self._request != "reload",
+                is_stopping=lambda: self._invocation.decide(stops=self._request != "reload"),
                 has_process_tasks=has_process_tasks(services, project_options().settings.task),
             )
             self._invocation.collect_children()
+            project_node._opened()
+            self._must_open = False
+            if self._request:
+                return
             project_node.wait_ready()
             self.stdout.write(f"Worker {project_node.name} is ready.")
             self.stdout.flush()
@@ -71,12 +76,13 @@ class Command(BaseCommand):  # type: ignore[misc]
     def _on_hangup(self, *_: object) -> None:
         if not self._request:
             self._request = "stop" if self._invocation.has_lost_terminal() else "reload"
-            raise _Interrupted(0)
+            if not self._must_open:
+                raise _Interrupted(0)
 
     def _on_stop(self, *_: object) -> None:
         previous, self._request = self._request, "stop"
         # If the node is closing already, the exception aborts that. A reload only becomes a stop.
-        if previous != "reload":
+        if previous == "stop" or not (previous or self._must_open):
             raise _Interrupted(0)
 
 
