@@ -631,6 +631,16 @@ def process_usage() -> ProcessUsage | None:
     return ProcessUsage(booted + _start_time(stat), int(stat[_THREADS]), int(stat[_SIZE]))
 
 
+def other_threads() -> list[str]:
+    """Return the system's names for this process's other threads, or nothing without /proc."""
+    names = []
+    for thread in PROC.glob("self/task/*"):
+        if thread.name != os.path.basename(os.path.realpath(PROC / "thread-self")):
+            with suppress(OSError):  # It has exited.
+                names.append(os.fsdecode((thread / "comm").read_bytes()).strip())
+    return names
+
+
 # Other processes.
 
 

@@ -31,6 +31,9 @@ DESCRIPTORS_MAX = 3
 
 OPENS_NODE = "importing the application opens a node"
 
+FORK_SAFE_THREADS = {"jemalloc_bg_thd"}
+"""jemalloc, which PyArrow and thus pandas load, has fork handlers that account for its threads."""
+
 
 def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
     """Return why copies of this process would be unsafe, or an empty string.
@@ -47,8 +50,11 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
     if not _survives_fork():
         return "one of the application's `os.register_at_fork` hooks hangs"
     # We count after that fork, before which libraries such as NumPy's OpenBLAS stop their threads.
-    if _keeps_native_threads():
-        return "importing the application starts a native thread"
+    if native := _lasting_native_threads():
+        return (
+            f"importing the application starts native threads ({', '.join(sorted(native))}); "
+            "import their library, or create its client, in the task or in a lifespan hook"
+        )
 
     if django := sys.modules.get("microos.integrations.django._connections"):
         django.disconnect()  # Django reconnects on demand, so its sockets needn't be an obstacle.
@@ -58,14 +64,13 @@ def obstacle_to_forking(own_descriptors: Collection[int]) -> str:
     return ""
 
 
-def _keeps_native_threads() -> bool:
-    """Return whether other threads remain after a second. Even a joined one takes time to exit."""
+def _lasting_native_threads() -> set[str]:
+    """Name the threads that remain after a second. Even a joined one takes time to exit."""
     for _ in range(100):
-        usage = platform.process_usage()
-        if usage is None or usage.threads <= 1:
-            return False
+        if not (names := set(platform.other_threads()) - FORK_SAFE_THREADS):
+            break
         time.sleep(0.01)
-    return True
+    return names
 
 
 def _survives_fork() -> bool:

@@ -66,6 +66,13 @@ def linger():
             time.sleep(0.05)
 """
 
+NATIVE_THREAD = """
+import ctypes
+libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)
+libc.pthread_setname_np(thread, b"{}")
+"""
+
 ENQUEUE = """
 import sys, microos.blocking, mysite.tasks
 with microos.blocking.open(client=True) as node:
@@ -230,6 +237,14 @@ def test_a_worker_that_uses_its_node_on_import_says_so(site: Deployment) -> None
         site.wait_for_log(f'{event} reason="importing the application opens a node"')
 
 
+def test_the_allocator_of_pyarrow_does_not_prevent_forking(site: Deployment) -> None:
+    site.deploy("two", NATIVE_THREAD.format("jemalloc_bg_thd"))
+
+    worker = site.start_worker(RUN)
+
+    assert site.begin("task")["imported_in"] == worker.pid
+
+
 def test_a_killed_worker_takes_its_tasks_along(site: Deployment) -> None:
     site.variables["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "300"
     worker = site.start_worker(DJANGO)
@@ -290,6 +305,7 @@ def test_closing_the_terminal_stops_a_worker(command: str, site: Deployment) -> 
             "poller",
         ),
         ("prices = open(__file__)", "tasks.py"),
+        (NATIVE_THREAD.format("grpc_global_tim"), "grpc_global_tim"),
     ],
 )
 def test_an_obstacle_to_forking_is_a_warning_that_names_it(
