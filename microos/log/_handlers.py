@@ -231,6 +231,8 @@ def _put_aside(file: Any) -> None:
     descriptor = file.fileno()
     flags = platform.access_mode(descriptor)
     path = getattr(file, "name", None)
+    if isinstance(path, int):  # This is how concurrent-log-handler creates its lock file.
+        path = platform.stateful_descriptors().get(descriptor)
     if flags == os.O_WRONLY or not isinstance(path, str | os.PathLike):
         return  # Forks can share a log, and we can't reopen a file that has no name.
     if os.path.isfile(path) and os.path.samestat(os.fstat(descriptor), os.stat(path)):

@@ -151,6 +151,7 @@ SETUPS = {
     "queue": "import atexit\natexit.register(attach_queue().stop)",
     "queue in task": QUEUE_IN_TASK,
     "lock file": LOCKING,
+    "lock file by descriptor": LOCKING.replace('"lock"', 'os.open("lock", os.O_RDWR | os.O_CREAT)'),
     "dictConfig": f"{DICT_CONFIG}\non_import = in_task = configure",
     "factory": f"{FACTORY}\non_import = configure",
     "factory in main": f"{FACTORY}\nin_main = configure",
