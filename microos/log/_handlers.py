@@ -194,7 +194,7 @@ def pause_handlers() -> None:
         listener.stop()
         _resumptions.append(partial(_restart, listener))
     for handler in handlers:
-        if isinstance(handler, MemoryHandler):
+        with suppress(Exception):  # A broken handler is no reason not to start.
             handler.flush()  # Each child would otherwise write the buffered lines again.
     for handler in handlers:
         if isinstance(handler, SocketHandler | SysLogHandler):

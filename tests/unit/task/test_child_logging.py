@@ -101,6 +101,15 @@ class Locking(logging.Handler):
 attach(Locking())
 """
 
+BUFFERING = """
+class Buffering(logging.StreamHandler):
+    def emit(self, record):
+        print(self.format(record), file=self.stream)
+
+attach(Buffering(open("out", "a")))
+logger.info("imported in %d", importer)
+"""
+
 ROTATING = "attach(RotatingFileHandler('out', maxBytes=300, backupCount=99))"
 
 # The delay spreads the lines over several intervals.
@@ -193,6 +202,15 @@ def test_each_line_is_written_once_with_its_context(tmp_path: Path, setup: str) 
     assert logged(text) == expected(50)
     assert f"searchable: {len(NAMES)}" in result.stdout
     assert "forked: True" in result.stdout or sys.platform != "linux"
+
+
+@pytest.mark.linux("a fork server")
+def test_children_do_not_repeat_what_a_handler_has_buffered(tmp_path: Path) -> None:
+    run(tmp_path, BUFFERING, lines=1)
+
+    lines = (tmp_path / "out").read_text(encoding="utf-8").splitlines()
+    imports = [line for line in lines if "imported" in line]
+    assert len(imports) == len(set(imports)) == 2
 
 
 def test_importing_again_does_not_truncate_a_log(tmp_path: Path) -> None:
