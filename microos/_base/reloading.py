@@ -24,7 +24,7 @@ from microos._base import platform
 from microos._base.internals import run_exit_hooks
 
 VARIABLE = "_MICROOS_RELOAD"
-"""Carries the directory and the IDs of the child processes from one execution to the next."""
+"""Carries the directory and the IDs of all descendants from one execution to the next."""
 
 HELD_SIGNALS = (signal.SIGHUP, signal.SIGTERM)
 """These wait while the next execution imports the application, because it has no handlers yet."""
@@ -58,12 +58,14 @@ class Invocation:
     def collect_children(self) -> None:
         """Keep the previous execution's children from becoming zombies. This starts threads."""
 
-        def collect(pid: int) -> None:
-            with suppress(ChildProcessError):
-                os.waitpid(pid, 0)
+        def collect(family: list[int]) -> None:
+            # A container's first process inherits their orphans, which come later in the list.
+            for pid in family:
+                with suppress(ChildProcessError):
+                    os.waitpid(pid, 0)
 
-        for pid in self._children:
-            threading.Thread(target=collect, args=[pid], name="microos-reaper", daemon=True).start()
+        for ids in self._children:
+            threading.Thread(target=collect, args=[ids], name="microos-reaper", daemon=True).start()
 
     def repeat(self, should_stop: Callable[[], bool]) -> NoReturn:
         """Run the exit hooks, and replace this program with a new run of the same command."""
@@ -71,7 +73,10 @@ class Invocation:
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError, AttributeError):  # It is closed or missing.
                 stream.flush()
-        children = [each.pid for each in platform.child_processes(os.getpid())]
+        children = [
+            [each.pid, *platform.descendants(each.pid)]
+            for each in platform.child_processes(os.getpid())
+        ]
         # What the application has since loaded from a `.env` file would override the new file.
         environment = platform.initial_environment()
         environment[VARIABLE] = json.dumps([self._directory, children])

@@ -228,6 +228,19 @@ def test_sigterm_between_two_releases_still_waits_for_the_tasks(
     assert not live_processes(site.root / "data")
 
 
+def test_a_reload_leaves_no_zombies_to_a_containers_first_process(site: Deployment) -> None:
+    site.deploy("two", "import ctypes\nctypes.CDLL(None).prctl(36, 1)  # It adopts orphans.")
+    worker = site.start_worker(RUN)
+    site.begin("task")
+    [runner] = site.processes("runner")
+    old = [runner.pid, *(each.pid for each in platform.child_processes(runner.pid))]
+
+    worker.send_signal(signal.SIGHUP)
+    site.finish("task")
+
+    eventually(lambda: not any(map(platform.process_info, old)), "they have been collected")
+
+
 def test_a_worker_that_uses_its_node_on_import_says_so(site: Deployment) -> None:
     site.deploy("two", "from microos.integrations.django import node\nnode.wait_ready()")
 
