@@ -35,7 +35,9 @@ class Invocation:
 
     def __init__(self) -> None:
         inherited = os.environ.pop(VARIABLE, "")
-        self._directory, self._children = json.loads(inherited or "null") or (_directory(), [])
+        directory, children = json.loads(inherited) if inherited else (_directory(), [])
+        self._directory: str = directory
+        self._children: list[list[int]] = children
         self._terminals = [descriptor for descriptor in (0, 1, 2) if os.isatty(descriptor)]
         self.is_repeated = bool(inherited)
         self.must_repeat = False
