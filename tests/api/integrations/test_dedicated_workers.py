@@ -56,6 +56,23 @@ def in_thread(name: str) -> None:
     work(name)
 """
 
+LINGERING = """
+import atexit
+
+def linger():
+    if os.getpid() == imported_in and (ROOT / "linger").exists():
+        print("lingering")
+        while (ROOT / "linger").exists():
+            time.sleep(0.05)
+"""
+
+NATIVE_THREAD = """
+import ctypes
+libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)
+libc.pthread_setname_np(thread, b"{}")
+"""
+
 ENQUEUE = """
 import sys, microos.blocking, mysite.tasks
 with microos.blocking.open(client=True) as node:
@@ -185,6 +202,45 @@ def test_sigterm_turns_a_reload_into_a_graceful_stop(command: str, site: Deploym
     assert not live_processes(site.root / "data")
 
 
+@pytest.mark.parametrize("moment", ["atexit.register(linger)", "linger()"], ids=["exit", "import"])
+@pytest.mark.parametrize("command", [DJANGO, RUN])
+def test_sigterm_between_two_releases_still_waits_for_the_tasks(
+    command: str, moment: str, site: Deployment
+) -> None:
+    site.deploy("two", LINGERING + moment)
+    worker = site.start_worker(command)
+    site.begin("task")
+    (site.root / "linger").touch()
+    worker.send_signal(signal.SIGHUP)
+    site.wait_for_log("lingering")
+
+    worker.terminate()
+    (site.root / "linger").unlink()
+
+    # A container ends with its first process, and would take the task and the agent along.
+    def is_waiting() -> bool:
+        assert worker.poll() is None
+        return [each.phase for each in site.processes("worker")] == ["dismissing"]
+
+    eventually(is_waiting, "the worker waits for its task")
+    site.finish("task")
+    assert worker.wait(TIMEOUT) == 0
+    assert not live_processes(site.root / "data")
+
+
+def test_a_reload_leaves_no_zombies_to_a_containers_first_process(site: Deployment) -> None:
+    site.deploy("two", "import ctypes\nctypes.CDLL(None).prctl(36, 1)  # It adopts orphans.")
+    worker = site.start_worker(RUN)
+    site.begin("task")
+    [runner] = site.processes("runner")
+    old = [runner.pid, *(each.pid for each in platform.child_processes(runner.pid))]
+
+    worker.send_signal(signal.SIGHUP)
+    site.finish("task")
+
+    eventually(lambda: not any(map(platform.process_info, old)), "they have been collected")
+
+
 def test_a_worker_that_uses_its_node_on_import_says_so(site: Deployment) -> None:
     site.deploy("two", "from microos.integrations.django import node\nnode.wait_ready()")
 
@@ -192,6 +248,14 @@ def test_a_worker_that_uses_its_node_on_import_says_so(site: Deployment) -> None
 
     for event in ("task.imported_again", "task.children_spawned"):
         site.wait_for_log(f'{event} reason="importing the application opens a node"')
+
+
+def test_the_allocator_of_pyarrow_does_not_prevent_forking(site: Deployment) -> None:
+    site.deploy("two", NATIVE_THREAD.format("jemalloc_bg_thd"))
+
+    worker = site.start_worker(RUN)
+
+    assert site.begin("task")["imported_in"] == worker.pid
 
 
 def test_a_killed_worker_takes_its_tasks_along(site: Deployment) -> None:
@@ -254,6 +318,7 @@ def test_closing_the_terminal_stops_a_worker(command: str, site: Deployment) -> 
             "poller",
         ),
         ("prices = open(__file__)", "tasks.py"),
+        (NATIVE_THREAD.format("grpc_global_tim"), "grpc_global_tim"),
     ],
 )
 def test_an_obstacle_to_forking_is_a_warning_that_names_it(

@@ -101,6 +101,15 @@ class Locking(logging.Handler):
 attach(Locking())
 """
 
+BUFFERING = """
+class Buffering(logging.StreamHandler):
+    def emit(self, record):
+        print(self.format(record), file=self.stream)
+
+attach(Buffering(open("out", "a")))
+logger.info("imported in %d", importer)
+"""
+
 ROTATING = "attach(RotatingFileHandler('out', maxBytes=300, backupCount=99))"
 
 # The delay spreads the lines over several intervals.
@@ -159,6 +168,7 @@ SETUPS = {
     "queue in task": QUEUE_IN_TASK,
     "listener in main": LISTENER_IN_MAIN,
     "lock file": LOCKING,
+    "lock file by descriptor": LOCKING.replace('"lock"', 'os.open("lock", os.O_RDWR | os.O_CREAT)'),
     "dictConfig": f"{DICT_CONFIG}\non_import = in_task = configure",
     "factory": f"{FACTORY}\non_import = configure",
     "factory in main": f"{FACTORY}\nin_main = configure",
@@ -226,6 +236,15 @@ def test_children_do_not_repeat_what_was_buffered_before_the_fork(tmp_path: Path
     lines = (tmp_path / "out").read_text(encoding="utf-8").splitlines()
     imports = [line for line in lines if line.startswith("by ")]
     assert len(imports) == len(set(imports)) > 1
+
+
+@pytest.mark.linux("a fork server")
+def test_children_do_not_repeat_what_a_handler_has_buffered(tmp_path: Path) -> None:
+    run(tmp_path, BUFFERING, lines=1)
+
+    lines = (tmp_path / "out").read_text(encoding="utf-8").splitlines()
+    imports = [line for line in lines if "imported" in line]
+    assert len(imports) == len(set(imports)) == 2
 
 
 def test_importing_again_does_not_truncate_a_log(tmp_path: Path) -> None:
