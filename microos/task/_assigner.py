@@ -5,7 +5,7 @@ for a commit between two of them (`_slots.py`).
 """
 
 from collections import Counter
-from heapq import heapify, heappop, heapreplace
+from heapq import heapify, heappop, heappush, heapreplace
 from math import inf
 
 from microos.task._entry import CurrentEntry
@@ -41,39 +41,42 @@ class Assigner:
         self._entry.work = 0
 
         # Functions that share a queue share its turn, and any other function is a queue by itself.
-        # The queue whose last assignment is the oldest is at the top of the heap.
-        queues: dict[str, list[str]] = {}
+        # The queue whose last assignment is the oldest is at the top of `order`. Each queue is a
+        # heap too, with the function whose task is next at its top.
+        queues: dict[str, list[tuple[bytes, str]]] = {}
         for name in sorted(self.assignable()):
-            queues.setdefault(self._shared_queue(name) or name, []).append(name)
+            heads = queues.setdefault(self._shared_queue(name) or name, [])
+            heappush(heads, (self._head_of_queue(name) or b"", name))
         order = [
-            (max(turns[name].last_fence for name in names), queue)
-            for queue, names in queues.items()
+            (max(turns[name].last_fence for _, name in heads), queue)
+            for queue, heads in queues.items()
         ]
         heapify(order)
-        stalled: list[str] = []
+        first = order[0][1] if order else None
+        stalled: dict[str, str] = {}
         while order and not self._entry.has_worked_enough:
             _, queue = order[0]
-            names = queues[queue]
-            self._entry.work += len(names) - 1
-            name = min(names, key=lambda each: self._head_of_queue(each) or b"")
+            heads = queues[queue]
+            _, name = heappop(heads)
             if self._assign_next(name):
+                heappush(heads, (self._head_of_queue(name) or b"", name))
                 heapreplace(order, (turns[name].last_fence, queue))
                 continue
             # A function that is held back, by its rate for example, doesn't block the others.
-            names.remove(name)
-            stalled.append(name)
-            if not names:
+            stalled[name] = queue
+            if not heads:
                 heappop(order)
         self._assign_urgent_ahead()
         self._assign_ahead()
         self._tasks.changed_queues.clear()
 
-        for name in stalled:
+        for name, queue in stalled.items():
             if name in self._tasks.queues:
                 self._workers.state.stalled[name] = self._stalled_until(name)
-            if order:
-                # The budget ran out before the others were done. Move this function to the back,
-                # or its futile tries could use up the budget of every command.
+            # If the budget ran out before the others were done, move this function to the back, or
+            # its futile tries could use up the budget of every command. But a queue that was cut
+            # short keeps its place until it has been first, or it might never find a free worker.
+            if order and (queue == first or not queues[queue]):
                 turns[name].last_fence = self._entry.next_serial()
 
     def _assign_urgent_ahead(self) -> None:

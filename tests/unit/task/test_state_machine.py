@@ -94,6 +94,42 @@ def test_functions_share_the_capacity_of_a_new_worker(driver: Driver) -> None:
     assert sorted(driver.running()) == ["a0", "a1", "b0", "b1"]
 
 
+def fill_shared_queue(driver: Driver, queue: str, count: int, tasks: int) -> list[FunctionSpec]:
+    """Enqueue tasks for each of a queue's functions. Their IDs begin with the queue's name."""
+    names = [f"mailer.{queue}{number}" for number in range(count)]
+    requests = [
+        EnqueueTask(f"{queue}-{name}-{number}", name, b"")
+        for number in range(tasks)
+        for name in names
+    ]
+    driver.apply(*requests)
+    return [FunctionSpec(name, 64, uses_process=True, shared_queue=queue) for name in names]
+
+
+def test_one_command_gets_through_a_queue_of_hundreds_of_functions(driver: Driver) -> None:
+    driver.register(1, *fill_shared_queue(driver, "a", 300, tasks=1), processes=100)
+
+    assert len(driver.running()) == 100
+    assert not driver.state_machine.has_leftover_work
+
+
+def test_a_queue_that_uses_up_the_budget_keeps_its_turn(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    functions = fill_shared_queue(driver, "a", 30, tasks=2)
+    functions += fill_shared_queue(driver, "b", 1, tasks=20)
+    monkeypatch.setattr("microos.task._entry.WORK_MAX", 200)
+    driver.register(1, *functions, processes=1)
+
+    order = ""
+    for _ in range(20):
+        [running] = driver.running()
+        order += running[0]
+        driver.finish(running)
+
+    assert min(order.count("a"), order.count("b")) >= 8
+
+
 def test_a_bulk_change_spares_a_task_that_has_changed_since_it_was_selected(driver: Driver) -> None:
     driver.enqueue("t")
     driver.register(1, FunctionSpec(NAME))
