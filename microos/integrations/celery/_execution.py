@@ -88,7 +88,7 @@ class TaskFailed(RejectedError):
 
     __module__ = "celery"  # A task is only rejected by errors that aren't microos's own.
 
-    sentry_integration = "celery"
+    sentry_integration: str | None = "celery"
     """It reports what a task raises, and we have reported a lost child or a timeout already."""
 
 
@@ -109,7 +109,7 @@ def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
     except Exception as error:
         # Usually, the serializer isn't accepted. Whoever waits for the result should be told.
         task.backend.mark_as_failure(json.loads(envelope)["headers"]["id"], error)
-        _fail(task, error)
+        _fail(task, error, is_reported=False)
     try:
         return delivery.handle()
     finally:
@@ -316,10 +316,13 @@ class _Delivery:
         callback(outcome)
 
 
-def _fail(task: Any, error: BaseException) -> NoReturn:
+def _fail(task: Any, error: BaseException, *, is_reported: bool = True) -> NoReturn:
     is_expected = isinstance(error, (TaskRevokedError, *(task.throws or ())))
     kind = ExpectedFailure if is_expected else TaskFailed
-    raise kind(f"{type(error).__name__}: {error}", reason="failed") from error
+    failure = kind(f"{type(error).__name__}: {error}", reason="failed")
+    if not is_reported:
+        failure.sentry_integration = None
+    raise failure from error
 
 
 def _is_child() -> bool:

@@ -513,6 +513,12 @@ def test_sentry_hears_of_a_failure_once(tmp_path: Path, disabled: str, reported:
         eventually(lambda: "task.attempt_failed" in site.log, "the attempt has ended")
         assert site.journal("sentry") == [f"ID {reported}"]
 
+        # Celery's tracer never sees this message, and so neither does its integration.
+        site.script("add.apply_async([1, 2], serializer='pickle').get(30, propagate=False)")
+
+        eventually(lambda: site.log.count("task.attempt_failed") == 2, "the attempt has ended")
+        assert site.journal("sentry") == [f"ID {reported}", "ID TaskFailed"]
+
 
 def extend(site: Site, code: str) -> None:
     (site.path / "shop/tasks.py").write_text(f"{SOURCE}\n{dedent(code)}")
