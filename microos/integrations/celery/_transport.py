@@ -6,6 +6,7 @@ import sys
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache, partial
+from hashlib import sha256
 from queue import Empty
 from traceback import walk_stack
 from typing import Any
@@ -155,7 +156,7 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
 
     # A task gets Celery's ID, so that `revoke` and `microos task show` can find it. But a retry or
     # a replacement has the same ID as its predecessor, and Celery doesn't deduplicate. So if that
-    # ID belongs to another message, we add this one's tag.
+    # ID belongs to another message, we add a digest of this one's tag.
     def enqueue(node: Any, id: str) -> bool:
         """Return whether this message is now stored under `id`."""
         tasks = node.tasks.with_options(id=GeneratedId(id), at=due, priority=priority)
@@ -167,7 +168,9 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
     with suppress(ConflictError):  # The ID belongs to another function.
         if not headers.get("retries") and with_node(partial(enqueue, id=plain_id)):
             return
-    with_node(partial(enqueue, id=f"{plain_id}:{tag[:12]}"))
+    # An exchange may copy one message, and so its tag, to several queues.
+    suffix = sha256(f"{tag}/{queue}".encode()).hexdigest()[:12]
+    with_node(partial(enqueue, id=f"{plain_id}:{suffix}"))
 
 
 def _is_stored_in(handle: Any, tag: str) -> bool:

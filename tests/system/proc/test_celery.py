@@ -739,3 +739,19 @@ def test_a_django_project_needs_only_settings(site: Site, server: str) -> None:
     assert status == 0, output
     assert "answer 42 True" in output
     assert "Traceback" not in site.log
+
+
+def test_a_message_reaches_every_queue_that_is_bound_to_its_key(site: Site) -> None:
+    extend(
+        site,
+        """
+        from kombu import Exchange
+        news = Exchange("news", "topic")
+        app.conf.task_queues = [Queue(name, news, "a.#") for name in ("one", "two", "three")]
+        """,
+    )
+    site.worker()
+
+    site.script("note.apply_async(['copy'], exchange='news', routing_key='a.b')")
+
+    eventually(lambda: len(site.journal("copy")) == 3, "each queue has run its copy")
