@@ -97,6 +97,8 @@ CLAIMS = [
     *(Claim("task.noop", "ours", peer, 1) for peer in PEERS),
     Claim("task.noop.sequential", "ours-sequential", "celery-prefork", 1),
     Claim("task.def", "ours-def", "celery-prefork", 1),
+]
+BRIDGE_CLAIMS = [
     Claim("task.celery", "bridge", "celery-prefork", 1),
     Claim("task.celery.one_machine", "bridge-alone", "celery-prefork", 1),
 ]
@@ -426,7 +428,7 @@ def main() -> int:
             uvloop.run(coroutine)
         return 0
     description = "Compare tasks with Celery and taskiq on Redis."
-    names = [*(claim.name for claim in CLAIMS), "task.waiting"]
+    names = [*(claim.name for claim in CLAIMS + BRIDGE_CLAIMS), "task.waiting"]
     options = _harness.parse_options(description, 1.5, names)
     extend_path()
     try:
@@ -439,9 +441,12 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))  # A failed run leaves its logs here.
     if "task.waiting" in options.selected:
         publish_waiting(measure_waiting(folder, 6.0 * options.rounds), options, about)
-    if claims := [claim for claim in CLAIMS if claim.name in options.selected]:
-        rates, costs = measure_rates(folder, options.rounds, options.seconds, claims)
-        _harness.publish(rates, options, about, "tasks_vs_peers.txt", CLAIMS, costs)
+    # The bridge gets a cluster of its own, because the workers of a machine divide its CPUs.
+    for name, group in (("tasks_vs_peers", CLAIMS), ("celery_bridge", BRIDGE_CLAIMS)):
+        if claims := [claim for claim in group if claim.name in options.selected]:
+            (folder / name).mkdir()
+            rates, costs = measure_rates(folder / name, options.rounds, options.seconds, claims)
+            _harness.publish(rates, options, about, f"{name}.txt", group, costs)
     shutil.rmtree(folder)
     return 0
 

@@ -70,7 +70,7 @@ from microos._node.startup.open import CONNECT_TIMEOUT, OpenNode, opener
 from microos.log._forwarding import LogForwarder, pack_exception
 from microos.log._handlers import appending_to_logs, resume_handlers, share_log_files
 from microos.log._levels import apply_overrides
-from microos.log._output import pause_log_threads
+from microos.log._output import pause_logging
 from microos.metrics._process import has_application_metrics
 from microos.service._host import traced_subscriber
 from microos.service._service import Service, tasks_of, unannounced_service
@@ -138,7 +138,7 @@ def run_fork_server(channel: int) -> NoReturn:
     own_descriptors = platform.stateful_descriptors()  # Any later ones are the application's.
     try:
         loaded = load_application(application, node_for_lazy=give_up)
-        pause_log_threads()
+        pause_logging()
         obstacle = obstacle_to_forking(own_descriptors)
     except BaseException as error:  # This includes a `sys.exit` in the application's imports.
         parent.send(describe_failure(error))

@@ -46,7 +46,7 @@ from microos._node.task_process import (
 )
 from microos.discovery._eligibility import Standing
 from microos.log._handlers import reopen_moved_logs
-from microos.log._output import pause_log_threads, resume_log_threads
+from microos.log._output import pause_logging, resume_logging
 from microos.task._fork_server import obstacle_to_forking
 from microos.task._function import task_modules
 from microos.task._main_thread import flush_output
@@ -71,7 +71,7 @@ def main(setup: RunnerSetup, on_started: Callable[[], object]) -> NoReturn:
     with ExitStack() as cleanup:
         nodes = ChildNodes(setup.child, cleanup)
         loading = _load(setup, nodes)
-        resume_log_threads()
+        resume_logging()
         if setup.console is not None and not logging.root.handlers:
             setup.console.install()
         for name, level in setup.child.log_levels.items():
@@ -105,7 +105,7 @@ def _load(setup: RunnerSetup, nodes: ChildNodes) -> _Loading:
         return _Loading(error=describe_failure(error).error)
     if not platform.can_fork_application():
         return _Loading(application=loaded)
-    pause_log_threads()
+    pause_logging()
     if obstacle := obstacle_to_forking(own_descriptors):
         return _Loading(obstacle=obstacle, application=loaded)
 

@@ -49,7 +49,7 @@ from microos.log._formats import (
 from microos.log._handlers import all_loggers, reopen_if_moved, running_listeners
 from microos.log._levels import own_level
 from microos.log._logger import StructuredMessage
-from microos.log._output import BackgroundHandler, resume_log_threads, uninstall
+from microos.log._output import BackgroundHandler, resume_logging, uninstall
 from microos.log._recent import recent
 
 T = TypeVar("T")
@@ -139,7 +139,7 @@ class LogForwarder:
                     # handler with one that prints our copy. Other loggers keep their handlers.
                     logging.root.removeHandler(handler)
         self._imported = {logger.name: _keys_of(logger) for logger in all_loggers()}
-        resume_log_threads()
+        resume_logging()
 
         # Without handlers, `logging` falls back on printing, which is the worker's decision here.
         logging.lastResort = logging.NullHandler()

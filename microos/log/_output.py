@@ -313,7 +313,7 @@ def uninstall() -> None:
         _handler = None
 
 
-def pause_log_threads() -> None:
+def pause_logging() -> None:
     """Put aside the threads, connections and lock files of all handlers, in order to fork."""
     from microos.log._handlers import pause_handlers  # This loads `logging.handlers`.
 
@@ -322,7 +322,7 @@ def pause_log_threads() -> None:
         flush(_handler._senders)
 
 
-def resume_log_threads() -> None:
+def resume_logging() -> None:
     from microos.log._handlers import resume_handlers
 
     resume_handlers()

@@ -25,7 +25,7 @@ from microos._base.app_server import AppServer, declare_server
 from microos._base.forks import close_in_children
 from microos._node.startup.companion import run_companion
 from microos.log._handlers import share_log_files
-from microos.log._output import pause_log_threads, resume_log_threads
+from microos.log._output import pause_logging, resume_logging
 from microos.task._fork_server import obstacle_to_forking, serve_forks
 from microos.task._loaded_code import remember_code
 from microos.task._main_thread import flush_output
@@ -43,11 +43,11 @@ def declare_dedicated_worker(
     template, obstacle = None, ""
     if has_process_tasks and platform.can_fork_application():
         share_log_files()  # The runner couldn't find the handlers behind a paused listener.
-        pause_log_threads()
+        pause_logging()
         obstacle = obstacle_to_forking(platform.inherited_descriptors())
         if not obstacle:
             template = _fork_template(application)
-        resume_log_threads()
+        resume_logging()
     server = AppServer(
         os.getpid(),
         is_stopping=lambda _: is_stopping(),
