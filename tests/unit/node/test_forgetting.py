@@ -72,6 +72,7 @@ UNTIL_NEXT_USE = {
     "ReachabilityTester._report",
     "RegistrationTracker._trackers",
     "ReplicatedLog._volatile",
+    "WorkerTable.state",  # The next worker to leave prunes the functions of those before it.
     "_ArchiveWrite.requests",
     "microos._kernel.membership.driver.GossipDriver._save_member_file",
     "microos.task._reporter.OutcomeReporter.run",

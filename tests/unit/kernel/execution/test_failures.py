@@ -141,8 +141,12 @@ def test_an_abandoned_handler_releases_its_thread() -> None:
         for _ in range(3):
             with node.call(numbers, 1_000_000) as found:
                 assert next(found) == 0
-            with pytest.raises(microos.UncertainError):
-                node.call(watch, timeout=0.1)
+            while True:
+                with pytest.raises(microos.MicroosError) as raised:
+                    node.call(watch, timeout=0.1)
+                if "was not sent" not in str(raised.value):  # That happens on a busy machine.
+                    break
+            assert isinstance(raised.value, microos.UncertainError)
         assert node.call(price, "book", timeout=5.0) == 4
 
 
