@@ -348,15 +348,17 @@ class SessionManager:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Renew this node's sessions and, on the leader, expire those that aren't renewed."""
-        expiry = self.expiry
-        try:
-            async with trio.open_nursery() as nursery:
-                expiry.nursery = nursery
-                task_status.started()
-                nursery.start_soon(self._keep_alive)
-                nursery.start_soon(self._watch_own)
-        finally:
-            expiry.nursery = None  # The links may deliver one more keep-alive.
+        async with trio.open_nursery() as nursery:
+            self.expiry.nursery = nursery
+            task_status.started()
+            nursery.start_soon(self._keep_alive)
+            nursery.start_soon(self._watch_own)
+            # The links may deliver one more keep-alive while we stop. A nursery closes a turn
+            # before its block ends, so we must withdraw it from within.
+            try:
+                await trio.sleep_forever()
+            finally:
+                self.expiry.nursery = None
 
     async def _keep_alive(self) -> None:
         """Renew all sessions in one message whenever any is due, retrying until acknowledged."""

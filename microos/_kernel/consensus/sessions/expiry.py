@@ -137,8 +137,8 @@ class SessionExpiry:
         self._leading = False
         self._deadlines.clear()
         self._unsettled.clear()
-        assert self.nursery is not None
-        self.nursery.start_soon(self._lead, term)
+        if self.nursery is not None:  # Otherwise, this node is stopping.
+            self.nursery.start_soon(self._lead, term)
 
     def receive(self, message: KeepAliveRequest, sender: NodeId) -> None:
         """Acknowledge a keep-alive once a majority has confirmed that this node is the leader."""

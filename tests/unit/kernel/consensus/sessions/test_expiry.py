@@ -9,10 +9,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from microos._base.clock import SystemClock
 from microos._base.types import BootId, NodeId, SessionId, Term
+from microos._kernel.consensus.sessions.driver import SessionManager
 from microos._kernel.consensus.sessions.expiry import (
     KeepAliveRequest,
     KeepAliveResponse,
@@ -114,3 +115,26 @@ async def test_a_session_is_not_renewed_until_its_checkpoint_has_been_removed(
     async with elected(checkpoint=1.0) as leader:
         assert not await leader.renews()
         assert leader.proposals == [CheckpointSession(SESSION, None)]
+
+
+async def test_a_keep_alive_may_arrive_at_any_moment_of_a_shutdown() -> None:
+    for _ in range(50):  # trio runs the tasks of one turn in a random order.
+        expiry = Leader(None).expiry
+        forever = trio.sleep_forever
+        manager: Any = SimpleNamespace(expiry=expiry, _keep_alive=forever, _watch_own=forever)
+
+        async def run(scope: trio.CancelScope, manager: Any = manager) -> None:
+            with scope:
+                await SessionManager.run(manager)
+
+        for turns in range(4):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(run, scope := trio.CancelScope())
+                await wait_all_tasks_blocked()
+                scope.cancel()
+                for _ in range(turns):
+                    await trio.lowlevel.checkpoint()
+
+                expiry.receive(KeepAliveRequest(1, (SESSION,)), OWNER)
+
+            assert expiry.nursery is None
