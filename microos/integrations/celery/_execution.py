@@ -301,7 +301,8 @@ class _Delivery:
             # This is how Celery's own children run a task. Unlike the above, it tells the task its
             # worker's name. Sentry may have replaced `build_tracer` since we were imported.
             task, app = self._task, self._app
-            if task.__trace__ is None:
+            effect = "tasks may not run"
+            if read_internal(task, "__trace__", None, project="Celery", effect=effect) is None:
                 name = self.request.hostname
                 task.__trace__ = trace.build_tracer(task.name, task, app.loader, name, app=app)
             with _soft_limit(soft_timeout, timeout_callback), _exiting_like_a_child():
