@@ -356,7 +356,7 @@ class SessionManager:
             # The links may deliver one more keep-alive while we stop. A nursery closes a turn
             # before its block ends, so we must withdraw it from within.
             try:
-                await trio.sleep_forever()
+                await self._clock.sleep_until(inf)
             finally:
                 self.expiry.nursery = None
 

@@ -122,6 +122,7 @@ async def test_a_keep_alive_may_arrive_at_any_moment_of_a_shutdown() -> None:
         expiry = Leader(None).expiry
         forever = trio.sleep_forever
         manager: Any = SimpleNamespace(expiry=expiry, _keep_alive=forever, _watch_own=forever)
+        manager._clock = SystemClock()
 
         async def run(scope: trio.CancelScope, manager: Any = manager) -> None:
             with scope:
