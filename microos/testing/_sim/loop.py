@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Awaitable, Callable
+from itertools import count
 
 import trio
 
@@ -13,13 +14,25 @@ from microos.testing._sim.simulation import Simulation
 
 
 class StepTracer(trio.abc.Instrument):
-    """Adds every task step to the simulation's trace."""
+    """Adds every task step to the simulation's trace.
+
+    A task's name is that of its function, so moving or renaming code would change the trace of a
+    run that is otherwise the same. We identify a task by its number in the order of spawning.
+    """
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
+        self._spawned = count()
+        self._numbers: dict[trio.lowlevel.Task, int] = {}
+
+    def task_spawned(self, task: trio.lowlevel.Task) -> None:
+        self._numbers[task] = next(self._spawned)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._sim.trace("step", task.name)
+        self._sim.trace("step", str(self._numbers[task]))
+
+    def task_exited(self, task: trio.lowlevel.Task) -> None:
+        del self._numbers[task]
 
 
 def simulate(sim: Simulation, main: Callable[[], Awaitable[None]]) -> None:
