@@ -42,7 +42,7 @@ from microos._kernel.engines import EngineMonitor
 from microos._kernel.formation.epochs import EpochMonitor
 from microos._kernel.formation.join import ClusterFinder
 from microos._kernel.free_memory import keep_releasing_free_memory
-from microos._kernel.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
+from microos._kernel.large_writes import WriteQueue
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.ring import RingOwnership
 from microos._kernel.net.diagnostics import LinkLost
@@ -61,6 +61,7 @@ from microos._kernel.statistics import (
 from microos._kernel.tasks import NodeTasks
 from microos._kernel.telemetry import NodeTelemetry
 from microos._kernel.transport import NodeTransport
+from microos._kernel.write_shedding import LOG_BASELINE_MAX
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.diagnostics import BecameLeader
@@ -122,23 +123,23 @@ class Kernel:
         # `current` holds the Raft group, which the role replaces as this node joins or leaves it.
         current = CurrentGroup()
         self.readiness = NodeReadiness(local, self.telemetry, self.members, current, self.finder)
-        large_writes = LargeWriteQueue(
-            "consensus.large_writes",
+        writes = WriteQueue(
+            "consensus",
             self.calls.scheduler,
             self.tasks.portal,
             self.paths,
             self.backpressure,
-            window_max=limits.LOG_WRITE_WINDOW,
+            large_max=limits.LOG_WRITE_WINDOW,
             baseline_max=LOG_BASELINE_MAX * self.transport.links.timeouts.latency_factor,
         )
-        self.telemetry.add_queues(large_writes.statistics)
+        self.telemetry.add_queues(writes.statistics)
         self.log = ReplicatedLog(
             local=local,
             telemetry=self.telemetry,
             members=self.members,
             state_machines=self.state_machines,
             paths=self.paths,
-            large_writes=large_writes,
+            writes=writes,
             current=current,
             explain=self.readiness.reason,
         )

@@ -1,88 +1,95 @@
-"""Makes large writes wait their turn, before they are copied and before they can become uncertain.
+"""The one queue in which the application's writes wait, or are refused before they are sent.
 
-    encode ─▶ small? ── yes ──────────────────────────────▶ write
-                │ no                                          ▲
-                └▶ room in the window? ── yes ────────────────┤
-                         │ no                                 │
-                         └▶ wait, first in first out ─────────┘
+    with queue.turn("puts", timeout, default_timeout) as turn:
+        await turn.wait_to_encode(value)
+        data = encode(value)
+        time_left = await turn.wait(len(data))
+        await write(data, time_left)
 
-Every layer below this one copies a write and enforces its deadline. Without this queue, all writes
-of a burst would be copied at once, and would run out of time together, many of them just after they
-were sent. Instead, only a window of bytes is in flight. It shrinks when writes slow down, whether a
-link, a disk, a CPU or another node's burst is the cause, so what is sent completes well in time.
+A write that has room in the window starts at once, in its caller's thread. The others wait, first
+in first out, in one of two lanes. Each lane may fill the window, so neither holds up the other:
 
-A write that gives up in the queue has certainly had no effect. The default timeout exists to detect
-an outage, so it only limits how long the queue may stand still. An explicit timeout is a deadline.
+| | Small writes | Writes of more than `SMALL_WRITE_MAX` |
+|---|---|---|
+| Many of them are | usually a lasting overload | usually a burst, such as an import |
+| On arrival | shed if their kind is overloaded | always accepted |
+| Their default timeout | includes the wait | only limits how long the lane may stand still |
 
-What is written is always the value as it was at the time of the call.
+A write that gives up in the queue has certainly had no effect.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
-from functools import partial
+import gc
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import lru_cache, partial
 from math import inf
-from typing import NoReturn, TypeVar
-
-import msgspec
+from types import FunctionType, ModuleType
+from typing import Self
 
 from microos._base import limits, shared_state
 from microos._base.callbacks import do_nothing
-from microos._base.hashing import xxh3
-from microos._base.window import TransferWindow
+from microos._base.shedding import RETRY_AFTER, Admission, LoadShedder
 from microos._kernel.backpressure import Backpressure, is_background_work
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.data_paths import DataPaths
-from microos._kernel.execution.handle import in_caller
+from microos._kernel.execution.handle import current_deadline, in_caller
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Scheduler, WaitQueue
 from microos._kernel.statistics import QueueStatistics
-from microos._kernel.write_shedding import WriteShedder, is_never_refused
-from microos.errors import NoQuorumError, OverloadedError, RejectedError, UncertainError
+from microos._kernel.write_shedding import WriteWindow
+from microos.errors import (
+    ConflictError,
+    NoQuorumError,
+    OverloadedError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
 
-E = TypeVar("E")
-R = TypeVar("R")
+KINDS_MAX = 1024
+"""The number of kinds of writes whose latencies are remembered."""
 
-QUEUEING_DELAY_MAX = 0.5
-"""The window shrinks if a write takes this many seconds longer than the fastest one did.
+REQUEST_BYTES = 100
+"""Roughly the size of a write without its value."""
 
-Small writes share the links and disks, so a burst delays them by about this long. On a slow link it
-can be longer, because even the smallest window admits two writes.
-"""
-
-LOG_BASELINE_MAX = 0.5
-"""The `baseline_max` of writes to the Raft log on a local network, in seconds.
-
-A burst's first writes already wait for each other. If their time counted as normal, the window
-would grow from there until it delayed Raft's heartbeats, and writes ran out of time.
-"""
+_is_exempt: ContextVar[bool] = ContextVar("is_exempt", default=False)
 
 
-class _Permit(msgspec.Struct, eq=False):
-    """One write's place in the queue, and then in the window."""
-
-    size: int
-    keys: Collection[str]
-    timeout: float
-    """The seconds that the write gets once it has been admitted, at most."""
-    waiting_since: float
-    admitted_at: float = inf
-    wake: Callable[[], object] = do_nothing
-    """Tells the waiting caller of its admission. Any thread may call it."""
+@contextmanager
+def never_refused() -> Iterator[None]:
+    """Exempt the writes with which the platform releases or renews a key in an ordinary bucket."""
+    token = _is_exempt.set(True)
+    try:
+        yield
+    finally:
+        _is_exempt.reset(token)
 
 
-class LargeWriteQueue:
-    """Admits a node's large writes to one destination, from all threads and event loops.
+class _Lane:
+    """The small or the large writes of a queue."""
 
-    A write that has room starts in its caller's thread, so the state is guarded by a lock.
+    def __init__(self, name: str, window_min: float = 0, window_max: float = inf) -> None:
+        self.name = name
+        self.window_min = window_min
+        self.window_max = window_max
+        self.waiting: OrderedDict[Turn, None] = OrderedDict()
+        self.in_flight: float = 0
+        """The bytes of the window that the admitted writes take."""
+        self.drops = 0
+
+
+class WriteQueue:
+    """Admits a node's writes to one destination, from all threads and event loops.
 
     Args:
-        name: The queue's name in the node's statistics and in error messages.
+        name: The prefix of the lanes' names in the node's statistics and in error messages.
         scheduler: That of the node's thread.
-        window_min, window_max: The range of the window, in bytes.
-        baseline_max: A write that takes more seconds counts as delayed, even if none was faster.
+        large_min, large_max: The range of the window for large writes, in bytes.
+        baseline_max: See `WriteWindow`.
     """
 
     def __init__(
@@ -93,8 +100,8 @@ class LargeWriteQueue:
         paths: DataPaths[DataPath],
         backpressure: Backpressure,
         *,
-        window_min: int = 0,
-        window_max: int,
+        large_min: int = 32 * limits.KIB,
+        large_max: int,
         baseline_max: float = inf,
     ) -> None:
         self._name = name
@@ -103,301 +110,414 @@ class LargeWriteQueue:
         self._portal = portal
         self._paths = paths
         self._backpressure = backpressure
-        self.shedder = WriteShedder(scheduler.now)
-        """Admits the destination's other writes, which don't wait here."""
+        self.is_reachable: Callable[[], bool] = lambda: True
+        """Returns False during a known outage, in which writes must get that outage's errors."""
 
-        self._window = TransferWindow(window_max, QUEUEING_DELAY_MAX, baseline_max)
-        self._window_min = window_min
-        self._admitted: dict[_Permit, int] = {}
-        """The writes in flight, and how many bytes of the window each one takes."""
-        self._admitted_bytes = 0
-        self._starting: dict[_Permit, None] = {}
-        """The admitted writes whose callers have yet to resume and start them."""
-
-        self._waiting: OrderedDict[_Permit, None] = OrderedDict()
+        # `shared_state.lock` guards the rest.
+        self._shedder_of = lru_cache(KINDS_MAX)(LoadShedder)
+        self._window = WriteWindow(baseline_max)
+        self._small = _Lane(f"{name}.small_writes")
+        self._large = _Lane(f"{name}.large_writes", large_min, large_max)
+        self._admitted: dict[Turn, None] = {}
+        self._unstarted: dict[str, OrderedDict[Turn, None]] = {}
+        """For each key, the writes that had to wait and whose callers have yet to send them."""
         self._waiting_bytes = 0
-        self._held_keys: Counter[str] = Counter()
-        """The keys of the writes in `_waiting` and `_starting`."""
+        """The size of the encoded values in the large lane."""
         self._moved_at = -inf
-        self._drops = 0
+        """When a large write last got a response."""
 
-    @in_caller
-    async def run(
+    def turn(
         self,
-        encode: Callable[[], E],
-        size_of: Callable[[E], int],
-        write: Callable[[E, float], Awaitable[R]],
+        kind: str | None,
         timeout: float | None,
         default_timeout: float,
         keys: Collection[str] = (),
-        kind: str | None = None,
-    ) -> R:
-        """Encode a value, write it once it is its turn, and return the result of `write`.
+    ) -> Turn:
+        """Return a context manager in which to wait for one write's turn, and to make that write.
 
         Args:
-            encode: Validates and encodes the value. It may be called several times.
-            size_of: Returns the size of an encoded value in bytes.
-            write: Receives the encoded value and its timeout in seconds.
+            kind: Such as "enqueues". Each kind is shed on its own, like an endpoint. None stands
+                for one of the platform's writes, which only waits if it is large.
             timeout: The caller's own timeout in seconds, which includes the wait, or None.
             default_timeout: The seconds that a write is normally given.
-            keys: However small it is, a write doesn't overtake one that has any of these keys.
-            kind: What a small write counts as in `shedder`, or None if it must never be refused.
-
-        Raises:
-            OverloadedError: If the write was refused or gave up waiting, and so had no effect.
-            RuntimeError: If the value was changed while the write waited. It had no effect either.
+            keys: A write never overtakes one that has any of these keys.
         """
-        encoded = encode()
-        size = size_of(encoded)
-        time_left = default_timeout if timeout is None else timeout
-        must_follow = bool(self._held_keys) and any(key in self._held_keys for key in keys)
-        if size <= limits.SMALL_WRITE_MAX and not must_follow:
-            return await self.run_small(kind, partial(write, encoded), timeout, default_timeout)
-
-        started_at = self._now()
-        permit = _Permit(size, keys, time_left, waiting_since=started_at)
-        try:
-            self._enter(permit)
-            if permit not in self._admitted:
-                is_far_back = self._waiting_bytes > limits.WAITING_WRITE_BYTES_MAX
-                if is_far_back and _is_repeatable(encode, encoded):
-                    # Hold nothing but the caller's own value, which the caller can still change.
-                    checksum = _checksum(encoded)
-                    del encoded
-                    await self._wait(permit, timeout, default_timeout)
-                    encoded = self._encode_again(encode, checksum)
-                else:
-                    await self._wait(permit, timeout, default_timeout)
-                if timeout is not None:
-                    time_left = started_at + timeout - self._now()
-
-            # Nothing may be awaited between these two, or the key's next write could overtake.
-            self._start(permit)
-            result = await write(encoded, time_left)
-            self._adapt_window(permit)
-            return result
-        except RejectedError:
-            self._moved_at = self._now()  # A rejection, as at a quota, is a response too.
-            raise
-        finally:
-            self._leave(permit)
-
-    @in_caller
-    async def run_small(
-        self,
-        kind: str | None,
-        write: Callable[[float], Awaitable[R]],
-        timeout: float | None,
-        default_timeout: float,
-        parameter: str = "timeout",
-    ) -> R:
-        """Make a write that needs no turn, unless it is shed. See `run` and `Backpressure.run`."""
-        if kind is None or not is_background_work() or is_never_refused():
-            time_left = default_timeout if timeout is None else timeout
-            with self.shedder.admit(kind, time_left):
-                return await write(time_left)
-
-        async def try_once(time_left: float) -> R:
-            with self.shedder.admit(kind, time_left):
-                return await write(time_left)
-
-        return await self._backpressure.run(
-            kind, try_once, timeout, default_timeout, self._name, parameter
-        )
-
-    def _encode_again(self, encode: Callable[[], E], checksum: int) -> E:
-        """Encode a value whose write has waited, and raise if it has changed since the call."""
-        encoded = encode()
-        if _checksum(encoded) != checksum:
-            raise RuntimeError(
-                "nothing was written: the value was changed while it waited in this node's "
-                f"{self._name} queue; leave it unchanged until the call returns, or pass a copy"
-            )
-        return encoded
+        return Turn(self, None if _is_exempt.get() else kind, timeout, default_timeout, keys)
 
     def report_progress(self, size: int) -> None:
         """Record that `size` bytes were written, which may be one batch of a long bulk write."""
-        if size > limits.SMALL_WRITE_MAX:  # Small writes say nothing about those in the window.
+        if size > limits.SMALL_WRITE_MAX:  # Small writes say nothing about the large lane.
             self._moved_at = self._now()
 
     def statistics(self) -> tuple[QueueStatistics, ...]:
-        size = len(self._waiting)
-        return (QueueStatistics(self._name, size, limits.WAITING_WRITES_MAX, "wait", self._drops),)
+        bound = limits.WAITING_WRITES_MAX
+        return tuple(
+            QueueStatistics(lane.name, len(lane.waiting), bound, "wait", lane.drops)
+            for lane in (self._small, self._large)
+        )
 
-    # The window.
+    # Entering and leaving.
 
-    def _enter(self, permit: _Permit) -> None:
-        """Queue a write. Until it starts, even small writes of its keys must queue behind it."""
+    def _enter(self, turn: Turn, is_large: bool) -> bool:
+        """Admit a write and return True, or else queue it, or raise `OverloadedError`."""
         with shared_state.lock:
-            if len(self._waiting) >= limits.WAITING_WRITES_MAX:
-                self._drops += 1
+            now = turn.began_at = turn.waiting_since = self._now()
+            ahead = self._unstarted and [
+                next(reversed(self._unstarted[key])) for key in turn.keys if key in self._unstarted
+            ]
+            # A small write that must follow a large one would hold up its own lane.
+            if is_large or (ahead and any(each.lane is self._large for each in ahead)):
+                lane = self._large
+            else:
+                lane = self._small
+                if turn.kind is not None and 0 < turn.timeout < inf:
+                    turn.admission = self._shedder_of(turn.kind).admit(now, turn.timeout)
+                    if turn.admission is None and self.is_reachable():
+                        raise _overloaded(turn.kind)
+
+            turn.lane = lane
+            if not self._admitted:
+                self._window.restart(now)
+            if not (lane.waiting or ahead) and self._admit(turn, lane, now):
+                return True
+            if len(lane.waiting) >= limits.WAITING_WRITES_MAX:
+                lane.drops += 1
                 raise OverloadedError(
                     f"nothing was written: {limits.WAITING_WRITES_MAX} writes are already waiting "
-                    f"in this node's {self._name} queue; reduce write concurrency"
+                    f"in this node's {lane.name} queue; reduce write concurrency"
                 )
-            self._waiting[permit] = None
-            self._waiting_bytes += permit.size
-            self._held_keys.update(permit.keys)
+            lane.waiting[turn] = None
+            if lane is self._large:
+                self._waiting_bytes += turn.size or 0
+            for key in turn.keys:
+                self._unstarted.setdefault(key, OrderedDict())[turn] = None
             self._admit_waiting()
+            return False
 
-    def _start(self, permit: _Permit) -> None:
-        """Let the later writes with the same keys follow this one."""
-        with shared_state.lock:
-            if permit in self._starting:
-                del self._starting[permit]
-                self._release_keys(permit)
-                self._admit_waiting()
-
-    def _release_keys(self, permit: _Permit) -> None:
-        for key in permit.keys:
-            self._held_keys[key] -= 1
-            if not self._held_keys[key]:
-                del self._held_keys[key]
-
-    def _leave(self, permit: _Permit) -> None:
-        """Give up a place in the queue or in the window. Idempotent."""
-        with shared_state.lock:
-            if permit in self._waiting:
-                del self._waiting[permit]
-                self._waiting_bytes -= permit.size
-                self._release_keys(permit)
-            self._start(permit)
-            self._admitted_bytes -= self._admitted.pop(permit, 0)
-            self._admit_waiting()
-
-    def _admit_waiting(self) -> None:
-        """Admit writes, oldest first, for as long as there is room. The caller holds the lock."""
-        window = max(self._window.size, self._window_min)
-        while self._waiting:
-            permit = next(iter(self._waiting))
+    def _admit(self, turn: Turn, lane: _Lane, now: float) -> bool:
+        """Give a write its share of the window, and return False if there is no room."""
+        size: float | None = turn.size
+        if lane is self._small:
+            if not self._window.allows(lane.in_flight, now, has_waited=bool(lane.waiting)):
+                return False
+            # An update learns its size after its read. Until then it may be waiting for its key or
+            # for the application's function, so it only reserves room when that is scarce.
+            if size is None:
+                is_scarce = lane.waiting or now < self._window.congested_until
+                size = limits.SMALL_WRITE_MAX if is_scarce else 0
+            share = size + REQUEST_BYTES
+        else:
             # No write takes more than half of the window, so that one which is stuck, or which
             # consists of many batches, can't hold up all the others.
-            share = min(permit.size, window // 2)
-            if self._admitted and self._admitted_bytes + share > window:
-                return
-            # Wait until earlier writes of the same keys have started. Callers that are woken
-            # together may resume in any order, as they do in trio, which would swap their writes.
-            keys = set(permit.keys)
-            if keys and any(not keys.isdisjoint(other.keys) for other in self._starting):
-                return
-            del self._waiting[permit]
-            self._waiting_bytes -= permit.size
-            self._admitted[permit] = share
-            self._admitted_bytes += share
-            self._starting[permit] = None
-            permit.admitted_at = self._now()
-            permit.wake()
+            window = min(max(self._window.size, lane.window_min), lane.window_max)
+            share = window // 2 if size is None else min(size + REQUEST_BYTES, window // 2)
+            if lane.in_flight + share > window:
+                return False
+        self._admitted[turn] = None
+        lane.in_flight += share
+        turn.share = share
+        turn.sent_at = now
+        turn.in_flight = max(self._small.in_flight, self._large.in_flight)
+        return True
 
-    def _adapt_window(self, permit: _Permit) -> None:
-        """Learn from the time that a successful write took."""
-        with shared_state.lock:
-            self._moved_at = self._now()
-            self._window.measure(permit.admitted_at, self._now())
-            self._window.acknowledge(permit.size, in_flight=self._admitted_bytes)
-
-    def _evict_overdue(self) -> None:
-        """Free the window of writes that have outlived their timeout.
-
-        An exception from a signal handler may have kept their callers from leaving.
-        """
+    def _admit_waiting(self) -> None:
+        """Admit the oldest writes of each lane, for as long as there is room."""
         now = self._now()
+        for lane in (self._small, self._large):
+            while lane.waiting and self._admit(turn := next(iter(lane.waiting)), lane, now):
+                self._dequeue(turn, lane)
+                turn.wake()
+
+    def _dequeue(self, turn: Turn, lane: _Lane) -> None:
+        del lane.waiting[turn]
+        if lane is self._large:
+            self._waiting_bytes -= turn.size or 0
+
+    def _may_start(self, turn: Turn) -> bool:
+        """Return whether a write has been admitted, and all earlier ones of its keys have started.
+
+        Callers that are woken together may resume in any order, as they do in trio.
+        """
         with shared_state.lock:
-            for permit in list(self._admitted):
-                if now >= permit.admitted_at + permit.timeout:
-                    self._leave(permit)
+            lines = [self._unstarted[key] for key in turn.keys if key in self._unstarted]
+            return turn in self._admitted and all(next(iter(line)) is turn for line in lines)
+
+    def _release_keys(self, turn: Turn) -> None:
+        """Let the later writes with the same keys follow this one. Idempotent."""
+        with shared_state.lock:
+            for key in turn.keys:
+                line = self._unstarted.get(key)
+                if line is not None and turn in line:
+                    del line[turn]
+                    if line:
+                        next(iter(line)).wake()
+                    else:
+                        del self._unstarted[key]
+
+    def _leave(self, turn: Turn, error: BaseException | None) -> None:
+        """Give up a place in a lane or in the window, and learn from the outcome. Idempotent."""
+        with shared_state.lock:
+            lane, turn.lane = turn.lane, None
+            if lane is None:
+                return
+            now = self._now()
+            is_answered = error is None or isinstance(error, ConflictError)
+            if turn.admission is not None:
+                if is_answered or isinstance(error, OverloadedError):
+                    turn.admission.end(now, is_answered)
+                else:
+                    turn.admission.discard()
+                    if isinstance(error, NoQuorumError):
+                        self._shedder_of.cache_clear()  # No limit may outlast an outage.
+
+            if self._unstarted:
+                self._release_keys(turn)
+            if turn in self._admitted:
+                del self._admitted[turn]
+                lane.in_flight -= turn.share
+                is_small = lane is self._small
+                # A rejection, as at a quota, shows that the lane moves, but not how fast.
+                if not is_small and (is_answered or isinstance(error, RejectedError)):
+                    self._moved_at = now
+                if is_answered:
+                    self._window.record_answer(turn.sent_at, now, turn.in_flight, is_small)
+            elif turn in lane.waiting:
+                self._dequeue(turn, lane)
+
+            if self._small.waiting or self._large.waiting:
+                self._admit_waiting()
 
     # Waiting.
 
-    @in_caller
-    async def _wait(self, permit: _Permit, timeout: float | None, default_timeout: float) -> None:
-        """Wait until a write is admitted, or raise `OverloadedError`."""
-        deadline = None
-        if timeout is not None:
-            # Give up early, because a write that left just before its deadline would be uncertain.
-            reserve = min(timeout / 2, default_timeout)
-            deadline = permit.waiting_since + timeout - reserve
+    async def _wait_on(self, path: DataPath | None, turn: Turn) -> None:
+        """Wait until a write may start, or raise if its time runs out first.
 
+        This runs in the application's event loop if there is a `path`, and otherwise in the node's.
+        """
+        scheduler = self._scheduler if path is None else path.scheduler
+        parked = WaitQueue(scheduler)
+        if path is None:
+            turn.wake = self._portal.marshal(parked.unpark_all)
+        else:
+            turn.wake = partial(scheduler.call_threadsafe, parked.unpark_all)
+
+        # Encoding the rest of a burst stalls the lane, so only count from when this loop is free.
+        def restart_wait() -> None:
+            turn.waiting_since = self._now()
+
+        scheduler.call_soon(restart_wait)
+
+        while (lane := turn.lane) is not None:
+            may_start = self._may_start(turn)
+            give_up_at = self._give_up_at(turn, lane, may_start)
+            # Check the time even after an admission, since which this loop may have been blocked.
+            if self._now() >= give_up_at:
+                raise self._refuse(turn, lane)
+            if may_start:
+                return
+            with scheduler.timeout_at(give_up_at):
+                await parked.park()
+        # Another thread has taken the write for lost, because this loop was blocked for so long.
+        raise _overloaded("writes")
+
+    def _give_up_at(self, turn: Turn, lane: _Lane, may_start: bool) -> float:
+        """Return when to stop waiting. A write that left at its last moment would be uncertain."""
+        deadline = turn.began_at + turn.timeout
+        if lane is self._small:
+            return min(deadline, turn.handler_ends_at) - self._window.time_needed
+        if turn.own_timeout is not None:
+            return turn.began_at + max(turn.timeout / 2, turn.timeout - turn.default_timeout)
+        return inf if may_start else max(turn.waiting_since, self._moved_at) + turn.timeout
+
+    def _refuse(self, turn: Turn, lane: _Lane) -> UnavailableError:
+        """Count a write that gives up waiting, and return its error."""
+        now = self._now()
+        lane.drops += 1
+        if lane is self._small and not self._window.is_silent(now):
+            return _overloaded("writes")
+
+        # An exception from a signal handler may have kept callers from leaving the window.
+        with shared_state.lock:
+            for each in [each for each in self._admitted if now >= each.sent_at + each.timeout]:
+                self._leave(each, TimeoutError())
+
+        if lane is self._small:
+            return NoQuorumError(
+                "nothing was written: this node's earlier writes get no response; check the "
+                "cluster with `microos doctor`"
+            )
+        if turn.own_timeout is not None:
+            problem = "too little of its timeout was left; increase the timeout, or omit it"
+        else:
+            problem = "the writes ahead of it have stalled; check the cluster with `microos doctor`"
+        return OverloadedError(
+            f"nothing was written: the write waited in this node's {lane.name} queue, and "
+            f"{problem}",
+            reason="pending",
+        )
+
+
+class Turn:
+    """One write's place in a `WriteQueue`, and then in its window. See `WriteQueue.turn`."""
+
+    lane: _Lane | None = None
+    """None before the write has entered the queue, and after it has left."""
+    size: int | None = None
+    """None until the value has been encoded."""
+    admission: Admission | None = None
+    handler_ends_at = inf
+    began_at: float
+    waiting_since: float
+    sent_at: float
+    share: float
+    """The bytes of the window that the write takes."""
+    in_flight: float
+    """The bytes that were in flight just after it was admitted."""
+    wake: Callable[[], object] = staticmethod(do_nothing)
+    """Makes the waiting caller check whether it may start. Any thread may call it."""
+
+    def __init__(
+        self,
+        queue: WriteQueue,
+        kind: str | None,
+        timeout: float | None,
+        default_timeout: float,
+        keys: Collection[str],
+    ) -> None:
+        self._queue = queue
+        self.kind = kind
+        self.own_timeout = timeout
+        self.default_timeout = default_timeout
+        self.timeout = default_timeout if timeout is None else timeout
+        self.keys = keys
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._queue._leave(self, error)
+
+    @in_caller
+    async def wait_to_encode(self, value: object) -> None:
+        """Keep a burst from being copied all at once. Raises as `wait` does.
+
+        Once the queue holds `WAITING_WRITE_BYTES_MAX`, a large value waits for its turn here.
+        """
+        queue = self._queue
+        is_full = queue._waiting_bytes > limits.WAITING_WRITE_BYTES_MAX
+        if is_full and _looks_large(value) and not queue._enter(self, is_large=True):
+            await self._wait_in_lane()
+
+    @in_caller
+    async def wait(
+        self, size: int | None = 0, *, may_retry: bool = True, parameter: str = "timeout"
+    ) -> float:
+        """Wait for the write's turn, and return its timeout in seconds.
+
+        Send the write before you await anything else, or its key's next write could overtake it.
+
+        Args:
+            size: The bytes of the encoded value, or None if `set_size` will report them later.
+            may_retry: Whether background work waits here if the write is shed.
+            parameter: The name under which the application passed its timeout.
+
+        Raises:
+            OverloadedError: If the write was refused or gave up waiting.
+            NoQuorumError: If it gave up because earlier writes get no response, or the node stops.
+        """
+        queue = self._queue
+        if self.lane is not None:  # It has had its turn in `wait_to_encode`.
+            self.set_size(size or 0)
+            return self._start()
+
+        self.size = size
+        is_large = size is not None and size > limits.SMALL_WRITE_MAX
+        if not is_large:
+            if self.kind is None:
+                return self.timeout
+            if may_retry and is_background_work():
+                return await queue._backpressure.run(
+                    self.kind,
+                    self._try_once,
+                    self.own_timeout,
+                    self.default_timeout,
+                    queue._name,
+                    parameter,
+                )
+        if queue._enter(self, is_large):
+            return self.timeout
+        await self._wait_in_lane()
+        return self._start()
+
+    def set_size(self, size: int) -> None:
+        """Report the size of an admitted write that is now being sent. Thread-safe."""
+        queue = self._queue
+        with shared_state.lock:
+            if self.lane is not None:
+                share = min(size + REQUEST_BYTES, max(self.share, queue._window.size // 2))
+                self.lane.in_flight += share - self.share
+                self.share = share
+                self.sent_at = queue._now()
+                self.in_flight = max(queue._small.in_flight, queue._large.in_flight)
+                queue._admit_waiting()
+
+    @in_caller
+    async def _try_once(self, timeout: float) -> float:
+        self.timeout = timeout
         try:
-            await self._paths.run(self._wait_on, permit, deadline, needs_loop=True)
+            if self._queue._enter(self, is_large=False):
+                return timeout
+            await self._wait_in_lane()
+        except OverloadedError as error:
+            self._queue._leave(self, error)
+            raise
+        return self._start()
+
+    @in_caller
+    async def _wait_in_lane(self) -> None:
+        queue = self._queue
+        # A handler that writes after its deadline is cleaning up, and nothing will cancel that.
+        handler = current_deadline.get()
+        if handler is not None and (time_left := handler.time_left()) > 0.0:
+            self.handler_ends_at = queue._now() + time_left
+        try:
+            await queue._paths.run(queue._wait_on, self, needs_loop=True)
         except UncertainError as error:
             # A stopping node reports this for all that it was running, but we were only waiting.
             raise NoQuorumError(
                 "nothing was written: the node has stopped; open a new node", reason="stopped"
             ) from error
 
-    async def _wait_on(
-        self, path: DataPath | None, permit: _Permit, deadline: float | None
-    ) -> None:
-        """Wait to be admitted, until `deadline` or else for as long as the queue moves.
-
-        This runs in the application's event loop if there is a `path`, and otherwise in the node's.
-        """
-        scheduler = self._scheduler if path is None else path.scheduler
-        caller = _WaitingCaller(scheduler)
-        wake: Callable[[], object]
-        if path is None:
-            wake = self._portal.marshal(caller.wake)
-        else:
-            wake = partial(scheduler.call_threadsafe, caller.wake)
-        with shared_state.lock:
-            permit.wake = wake
-            if permit not in self._waiting:  # It was admitted on the way here.
-                permit.wake()
-
-        # Restart the timeout once this loop is free: encoding the rest of a burst stalls the queue.
-        scheduler.call_soon(partial(self._restart_wait, permit))
-
-        while not caller.is_woken:
-            give_up_at = deadline
-            if give_up_at is None:
-                give_up_at = max(permit.waiting_since, self._moved_at) + permit.timeout
-            if self._now() >= give_up_at:
-                self._give_up(has_deadline=deadline is not None)
-            with scheduler.timeout_at(give_up_at):
-                await caller.parked.park()
-
-        # The caller's loop may have been blocked since the admission.
-        if deadline is not None and self._now() > deadline:
-            self._give_up(has_deadline=True)
-
-    def _restart_wait(self, permit: _Permit) -> None:
-        permit.waiting_since = self._now()
-
-    def _give_up(self, *, has_deadline: bool) -> NoReturn:
-        self._drops += 1
-        self._evict_overdue()
-        if has_deadline:
-            problem = "too little of its timeout was left; increase the timeout, or omit it"
-        else:
-            problem = "the writes ahead of it have stalled; check the cluster with `microos doctor`"
-        raise OverloadedError(
-            f"nothing was written: the write waited in this node's {self._name} queue, and "
-            f"{problem}",
-            reason="pending",
-        )
+    def _start(self) -> float:
+        """End the wait, and return the seconds that are left for the write."""
+        queue = self._queue
+        queue._release_keys(self)
+        if self.lane is queue._large and self.own_timeout is None:
+            return self.timeout
+        return self.began_at + self.timeout - queue._now()
 
 
-def _is_repeatable(encode: Callable[[], E], encoded: E) -> bool:
-    """Return whether encoding gives the same result again, unlike if it has used up an iterator."""
-    with suppress(Exception):  # The first attempt has shown that the value is valid.
-        return encode() == encoded
-    return False
+def _overloaded(kind: str) -> OverloadedError:
+    return OverloadedError(
+        f"nothing was written: this node's earlier {kind} are taking so long that this one would "
+        "time out; retry later, write less or increase the timeout",
+        reason="shed",
+        retry_after=RETRY_AFTER,
+    )
 
 
-def _checksum(encoded: object) -> int:
-    if isinstance(encoded, bytes):
-        return xxh3(encoded)
-    # The hook covers keys that are subclasses of `str` or `bytes`.
-    return xxh3(msgspec.msgpack.encode(encoded, enc_hook=repr))
+def _looks_large(value: object) -> bool:
+    """Guess whether a value is a large write, without encoding it.
 
-
-class _WaitingCaller:
-    """Like `trio.Event`, but for any scheduler."""
-
-    def __init__(self, scheduler: Scheduler) -> None:
-        self.is_woken = False
-        self.parked = WaitQueue(scheduler)
-
-    def wake(self) -> None:
-        self.is_woken = True
-        self.parked.unpark_all()
+    Small values mustn't wait behind a burst. A wrong guess only costs a wait, or an early copy.
+    """
+    size = 0
+    parts = [value]
+    while parts and size <= limits.SMALL_WRITE_MAX:
+        part = parts.pop()
+        size += 1
+        if isinstance(part, str | bytes | bytearray | memoryview):
+            size += len(part)
+        elif not isinstance(part, type | ModuleType | FunctionType):
+            parts += gc.get_referents(part)  # These are the items or attributes of any object.
+    return size > limits.SMALL_WRITE_MAX

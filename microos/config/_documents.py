@@ -6,7 +6,7 @@ secrets from being replaced by plaintext. `_state_machine.py` applies the change
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -29,7 +29,6 @@ from microos.config._layers import (
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
-    DocumentWritten,
     PatchDocument,
     PutDocument,
 )
@@ -166,17 +165,12 @@ class ClusterDocuments:
             require_seconds("timeout", timeout)
         command = self.build_command(path, data, namespace, if_version, reason, secret)
         log = self._kernel.log
-        writes = log.large_writes
-
-        def write(time_left: float) -> Awaitable[DocumentWritten]:
-            return log.execute(ConfigStateMachine, command, timeout=time_left)
-
-        with self._kernel.telemetry.recorder.span("config", f"change {command.name}"):
-            if may_wait or timeout is None:
-                written = await writes.run_small("config changes", write, timeout, TIMEOUT)
-            else:
-                with writes.shedder.admit("config changes", timeout):
-                    written = await write(timeout)
+        with (
+            self._kernel.telemetry.recorder.span("config", f"change {command.name}"),
+            log.writes.turn("config changes", timeout, TIMEOUT) as turn,
+        ):
+            time_left = await turn.wait(len(data or b""), may_retry=may_wait)
+            written = await log.execute(ConfigStateMachine, command, timeout=time_left)
         return written.version
 
     def build_command(

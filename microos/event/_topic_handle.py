@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
@@ -111,14 +110,9 @@ class Topic(Handle, Generic[T]):
             1
         """
         self._writer.check_publishable(self.name)
-
-        def make_records() -> list[EventRecord]:
-            record = self._writer.record(
-                self.name, value, key, id, metadata or {}, content_type, codec=self._codec
-            )
-            return [record]
-
-        ids = await self._publish(make_records, (key,), delay, at, timeout)
+        ids = await self._publish(
+            (value,), (key,), (id,), (metadata or {},), content_type, delay, at, timeout
+        )
         return ids[0]
 
     @in_caller
@@ -180,48 +174,52 @@ class Topic(Handle, Generic[T]):
                     f"`values` (expected {len(values)}, got {len(items)})"
                 )
 
-        def make_records() -> list[EventRecord]:
-            return [
-                self._writer.record(
+        return await self._publish(
+            values, keys, ids, all_metadata, content_type, delay, at, timeout
+        )
+
+    @in_caller
+    async def _publish(
+        self,
+        values: Sequence[T],
+        keys: Sequence[str],
+        ids: Sequence[str],
+        metadata: Sequence[Mapping[str, str]],
+        content_type: str,
+        delay: Duration | None,
+        at: Instant | None,
+        timeout: float | None,
+    ) -> list[str]:
+        """Do what `publish` and `publish_many` share, and return the events' IDs."""
+        if timeout is not None:
+            require_seconds("timeout", timeout)
+        due = self._due_time(delay, at)
+        writer = self._writer
+        writer.require_write(self.name)
+
+        must_queue = not writer.is_in_broker(self.name)  # A broker's producer has its own queue.
+        with writer.turn(keys, timeout) as turn:
+            if must_queue:
+                await turn.wait_to_encode(values)
+            records = [
+                writer.record(
                     self.name,
                     value,
                     key=keys[i] if keys else "",
                     id=ids[i] if ids else "",
-                    metadata=all_metadata[i] if all_metadata else {},
+                    metadata=metadata[i] if metadata else {},
                     content_type=content_type,
                     codec=self._codec,
                 )
                 for i, value in enumerate(values)
             ]
+            size = sum([len(record.data) for record in records])
+            time_left = await turn.wait(size) if must_queue else turn.timeout
 
-        return await self._publish(make_records, keys, delay, at, timeout)
-
-    def _publish(
-        self,
-        make_records: Callable[[], list[EventRecord]],
-        keys: Sequence[str],
-        delay: Duration | None,
-        at: Instant | None,
-        timeout: float | None,
-    ) -> Awaitable[list[str]]:
-        """Check what `publish` and `publish_many` share, and return an awaitable for the IDs."""
-        if timeout is not None:
-            require_seconds("timeout", timeout)
-        due = self._due_time(delay, at)
-        self._writer.require_write(self.name)
-
-        store = partial(self._store, due)
-        ordered_keys = [key for key in keys if key]  # Events without a key are unordered.
-        return self._writer.write_in_turn(self.name, make_records, store, timeout, ordered_keys)
-
-    @in_caller
-    async def _store(
-        self, due: float | None, records: list[EventRecord], timeout: float
-    ) -> list[str]:
-        if due is not None and records:
-            return await in_node(self._delays.store(records, due, timeout))
-        appended = await self._writer.append(self.name, records, timeout)
-        return appended.ids
+            if due is not None and records:
+                return await in_node(self._delays.store(records, due, time_left))
+            appended = await writer.append(self.name, records, time_left)
+            return appended.ids
 
     def _due_time(self, delay: Duration | None, at: Instant | None) -> float | None:
         """Return the Unix time to which a publication is delayed, or None if it isn't delayed."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import groupby
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -20,6 +20,7 @@ from microos._base.values import UNTYPED, Codec
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import context_for_node, current_front_end, in_caller, in_node
 from microos._kernel.kernel import Kernel
+from microos._kernel.large_writes import Turn
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -47,8 +48,6 @@ from microos.event._topic import (
     require_write,
     require_write_from,
 )
-
-R = TypeVar("R")
 
 TIMEOUT = 5.0
 """The default timeout for writes, in seconds."""
@@ -96,7 +95,7 @@ class EventWriter:
             "topic",
         )
 
-    def _is_in_broker(self, topic: str) -> bool:
+    def is_in_broker(self, topic: str) -> bool:
         """Return whether a topic's events go to the broker rather than to the store."""
         return self._broker is not None and is_broker_topic(topic)
 
@@ -134,19 +133,9 @@ class EventWriter:
             with on_behalf_of(None):  # Check this process's own rights, not those of a caller.
                 self.require_write(record.topic)
 
-    def write_in_turn(
-        self,
-        topic: str,
-        make_records: Callable[[], list[EventRecord]],
-        write: Callable[[list[EventRecord], float], Awaitable[R]],
-        timeout: float | None,
-        keys: Collection[str],
-    ) -> Awaitable[R]:
-        """Build events and pass them to `write`, queueing large ones (`LargeWriteQueue.run`)."""
-        if self._is_in_broker(topic):  # Its producer has a bounded queue of its own.
-            return write(make_records(), TIMEOUT if timeout is None else timeout)
-        queue = self._kernel.log.large_writes
-        return queue.run(make_records, _size_of, write, timeout, TIMEOUT, keys, kind="events")
+    def turn(self, keys: Sequence[str], timeout: float | None) -> Turn:
+        """Return the turn of a publication. Events without a key are unordered."""
+        return self._kernel.log.writes.turn("events", timeout, TIMEOUT, [*filter(None, keys)])
 
     @in_caller
     async def append(
@@ -220,7 +209,7 @@ class EventWriter:
         stamped = []
         for record in records:
             id = record.id
-            if not id and self._is_in_broker(record.topic):
+            if not id and self.is_in_broker(record.topic):
                 # Unlike our own consumers, a broker's expect the ID in the record.
                 id = self._new_id()
             own_span = record.span if is_republished and record.span else span
@@ -260,14 +249,14 @@ class EventWriter:
         if len(records) != 1:
             return self._split(records)
         # This is by far the most common case, and needs no measuring.
-        if self._is_in_broker(records[0].topic):
+        if self.is_in_broker(records[0].topic):
             return [records]
         return [[encode(records[0])]]
 
     def _split(self, records: list[EventRecord]) -> Iterator[list[Any]]:
         """Yield one batch at a time, so that the records aren't all copied at once."""
-        for is_in_broker, run in groupby(records, lambda record: self._is_in_broker(record.topic)):
-            if is_in_broker:
+        for is_for_broker, run in groupby(records, lambda record: self.is_in_broker(record.topic)):
+            if is_for_broker:
                 yield from in_batches(run, lambda record: (record.data,))
             else:
                 yield from in_batches(map(encode, run), lambda record: (record,))
@@ -341,10 +330,6 @@ def check_foreign(record: EventRecord) -> None:
         _check_metadata(record.topic, record.metadata)
     except (ValueError, LimitError) as error:
         raise RemoteProtocolError(str(error)) from None
-
-
-def _size_of(records: list[EventRecord]) -> int:
-    return sum([len(record.data) for record in records])
 
 
 def _partly_stored(topic: str, stored: int, total: int, error: MicroosError) -> UncertainError:

@@ -42,7 +42,7 @@ from microos._kernel.execution.handle import (
     in_node,
     run_inline,
 )
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.large_writes import Turn, WriteQueue
 from microos.errors import LimitError, MicroosError, RejectedError
 from microos.kv._arguments import (
     condition_of,
@@ -137,7 +137,7 @@ class Bucket(Handle, Generic[T]):
         False
     """
 
-    def __init__(self, options: BucketOptions, large_writes: LargeWriteQueue, clock: Clock) -> None:
+    def __init__(self, options: BucketOptions, writes: WriteQueue, clock: Clock) -> None:
         name, type, ttl, consistency, timeout = options
         require_bucket_name(name)
         self.name: str = name
@@ -146,7 +146,7 @@ class Bucket(Handle, Generic[T]):
         self._consistency = _validate_consistency(consistency)
         self._timeout = min(timeout, TIMEOUT_MAX)
         self._clock = clock
-        self._large_writes = large_writes
+        self._writes = writes
         self._codec: Codec[T] = storage_codec_of(type, f"bucket {name!r}")
 
     # Reading.
@@ -400,12 +400,9 @@ class Bucket(Handle, Generic[T]):
         """Return the name under which these writes are shed, or None if they never are."""
         return f"{operations} in bucket {self.name}"
 
-    def _unless_shed(
-        self, kind: str | None, write: Callable[[float], Awaitable[R]], timeout: float | None
-    ) -> Awaitable[R]:
-        """Make a write that is small whatever the value, and pass it its timeout."""
+    def _turn(self, kind: str | None, timeout: float | None) -> Turn:
         own_timeout = None if timeout is None else self._resolve_timeout(timeout)
-        return self._large_writes.run_small(kind, write, own_timeout, self._timeout)
+        return self._writes.turn(kind, own_timeout, self._timeout)
 
     def _encode_value(self, key: str | bytes, value: T) -> bytes:
         """Encode a value, checking that this bucket will be able to decode it again.
@@ -474,15 +471,11 @@ class Bucket(Handle, Generic[T]):
         """
         ttl_ms = ttl_to_ms(validate_ttl(ttl) or self._ttl)
         condition = condition_of(if_absent, if_version)
-
-        def write(data: bytes, wait: float) -> Awaitable[Version]:
-            return self._put(key, data, ttl_ms, condition, version, consistency, wait)
-
-        encode = partial(self._encode_value, key, value)
-        own_timeout = None if timeout is None else self._resolve_timeout(timeout)
-        return await self._large_writes.run(
-            encode, len, write, own_timeout, self._timeout, kind=self._kind("puts")
-        )
+        with self._turn(self._kind("puts"), timeout) as turn:
+            await turn.wait_to_encode(value)
+            data = self._encode_value(key, value)
+            wait = await turn.wait(len(data))
+            return await self._put(key, data, ttl_ms, condition, version, consistency, wait)
 
     @in_caller
     async def put_many(
@@ -517,23 +510,14 @@ class Bucket(Handle, Generic[T]):
         """
         ttl_ms = ttl_to_ms(validate_ttl(ttl) or self._ttl)
         values = dict(values)  # The caller may reuse its mapping while the write waits its turn.
-
-        def encode() -> dict[K, tuple[bytes, bytes]]:
-            return {
+        with self._turn(self._kind("bulk puts"), timeout) as turn:
+            await turn.wait_to_encode(values)
+            entries = {
                 key: (encode_key(key), self._encode_value(key, value))
                 for key, value in values.items()
             }
-
-        def size_of(entries: dict[K, tuple[bytes, bytes]]) -> int:
-            return sum([len(data) for _, data in entries.values()])
-
-        def write(entries: Mapping[K, BulkWrite], wait: float) -> Awaitable[dict[K, Version]]:
-            return self._write_many(entries, ttl_ms, consistency, wait)
-
-        own_timeout = None if timeout is None else self._resolve_timeout(timeout)
-        return await self._large_writes.run(
-            encode, size_of, write, own_timeout, self._timeout, kind=self._kind("bulk puts")
-        )
+            wait = await turn.wait(sum([len(data) for _, data in entries.values()]))
+            return await self._write_many(entries, ttl_ms, consistency, wait)
 
     @in_caller
     async def _write_many(
@@ -594,9 +578,9 @@ class Bucket(Handle, Generic[T]):
         condition = condition_of(if_absent=False, if_version=if_version)
         # A conditional delete is how a claim is released, and refusing that would block others.
         kind = self._kind("deletes") if condition is None else None
-
-        def write(wait: float) -> Awaitable[Version]:
-            return self._put(
+        with self._turn(kind, timeout) as turn:
+            wait = await turn.wait()
+            return await self._put(
                 key,
                 value=None,
                 ttl_ms=0,
@@ -605,8 +589,6 @@ class Bucket(Handle, Generic[T]):
                 consistency=consistency,
                 wait=wait,
             )
-
-        return await self._unless_shed(kind, write, timeout)
 
     @in_caller
     async def delete_many(
@@ -644,11 +626,9 @@ class Bucket(Handle, Generic[T]):
         if isinstance(keys, str | bytes):
             raise TypeError(f"expected a list of keys, got {keys!r}; use delete() for a single key")
         entries = {key: (encode_key(key), None) for key in keys}
-
-        def write(wait: float) -> Awaitable[dict[K, Version]]:
-            return self._write_many(entries, ttl_ms=0, consistency=consistency, wait=wait)
-
-        return await self._unless_shed(self._kind("bulk deletes"), write, timeout)
+        with self._turn(self._kind("bulk deletes"), timeout) as turn:
+            wait = await turn.wait(sum([len(name) for name, _ in entries.values()]))
+            return await self._write_many(entries, ttl_ms=0, consistency=consistency, wait=wait)
 
     @in_caller
     async def update(
@@ -688,7 +668,8 @@ class Bucket(Handle, Generic[T]):
             >>> await carts.update("ann", lambda items: [*items, "book"], initial=[])
             ['book']
         """
-        return await self._update(key, change, initial, ttl, timeout, caller_executor())
+        turn = self._turn(self._kind("updates"), timeout)
+        return await self._update(key, change, initial, ttl, turn, caller_executor())
 
     async def _update(
         self,
@@ -696,7 +677,7 @@ class Bucket(Handle, Generic[T]):
         change: Callable[[T], T],
         initial: T,
         ttl: float | None,
-        timeout: float | None,
+        turn: Turn,
         executor: Executor,
     ) -> T:
         """Implement `update`, calling `change` wherever `executor` runs it."""
@@ -723,12 +704,12 @@ class Bucket(Handle, Generic[T]):
             else:
                 ttl_ms = ttl_to_ms(self._ttl)  # The bucket's default applies.
             data = self._encode_value(key, new_value)
+            turn.set_size(len(data))
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=data)
 
-        def write(wait: float) -> Awaitable[object]:
-            return in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
-
-        await self._unless_shed(self._kind("updates"), write, timeout)
+        with turn:
+            wait = await turn.wait(size=None)
+            await in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
         # Each conflict leads to another attempt, so the last one is the one that was stored.
         return attempted_values[-1]
 
@@ -766,14 +747,13 @@ class Bucket(Handle, Generic[T]):
         """
         if self._can_increment(amount):
             new_ttl = validate_ttl(ttl)
-
-            def write(wait: float) -> Awaitable[int]:
-                return in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
-
-            return await self._unless_shed(self._kind("increments"), write, timeout)
+            with self._turn(self._kind("increments"), timeout) as turn:
+                wait = await turn.wait()
+                return await in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
         # Converting a primitive value runs none of the application's code, so any thread may do it.
         executor = run_inline if self._codec.is_primitive else caller_executor()
-        return await self._update(key, lambda count: count + amount, 0, ttl, timeout, executor)
+        turn = self._turn(self._kind("updates"), timeout)
+        return await self._update(key, lambda count: count + amount, 0, ttl, turn, executor)
 
     @in_caller
     async def expire(self, key: str | bytes, ttl: float, *, timeout: float | None = None) -> bool:
@@ -798,15 +778,14 @@ class Bucket(Handle, Generic[T]):
         def with_ttl(entry: bytes | None) -> bytes:
             if entry is None or is_tombstone(entry):
                 raise _KeyAbsentError
+            turn.set_size(len(entry))
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=value_of(entry))
 
         encoded_key = encode_key(key)
-
-        def write(wait: float) -> Awaitable[object]:
-            return in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
-
         try:
-            await self._unless_shed(self._kind("updates"), write, timeout)
+            with self._turn(self._kind("updates"), timeout) as turn:
+                wait = await turn.wait(size=None)
+                await in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
         except _KeyAbsentError:
             return False
         return True

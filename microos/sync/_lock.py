@@ -769,27 +769,25 @@ class Lock(Handle):
         command = self._acquire_command()
         log = self._kernel.log
         kind = None if self._namespace == LEADERS else "lock requests"
-        began_at = self._clock.now()
-        waiting_since = self._waiting_since
         timeout = self._request_timeout()
-
-        async def request(time_left: float) -> object:
-            if not self._has_own_wait:
-                # The default is for a lock that is held, so a task doesn't spend it on being shed.
-                self._waiting_since = waiting_since + self._clock.now() - began_at
-            return await log.execute(LockStateMachine, command, timeout=time_left, session=session)
+        if self._has_own_wait:
+            turn = log.writes.turn(kind, timeout, default_timeout=self._sync._settings.wait)
+        else:
+            turn = log.writes.turn(kind, None, default_timeout=timeout)
 
         # Set the flags first, because the command may commit even if this task is cancelled.
         self._may_be_in_log = True
         self._is_request_applied = False
         try:
-            result = await log.large_writes.run_small(
-                kind,
-                request,
-                timeout if self._has_own_wait else None,
-                default_timeout=self._sync._settings.wait if self._has_own_wait else timeout,
-                parameter="wait",
-            )
+            with turn:
+                began_at = self._clock.now()
+                time_left = await turn.wait(parameter="wait")
+                if not self._has_own_wait:
+                    # The default is for a lock that is held, so don't spend it on being shed.
+                    self._waiting_since += self._clock.now() - began_at
+                result = await log.execute(
+                    LockStateMachine, command, timeout=time_left, session=session
+                )
         except UncertainError as error:
             # The caller needn't deal with the uncertainty. `_may_be_in_log` is still set, so
             # `_acquire_in` withdraws the request in case it was committed.

@@ -96,6 +96,9 @@ STATES_BY_ACTION: dict[TaskAction, tuple[TaskState, ...]] = {
 }
 """The states in which each action has an effect."""
 
+_Call = tuple[tuple[Any, ...], Mapping[str, Any], tuple[str, ...]]
+"""A task's positional and keyword arguments, and the keywords that were taken for options."""
+
 
 class Tasks(Handle):
     """The cluster's background tasks, available as `node.tasks`.
@@ -199,8 +202,7 @@ class Tasks(Handle):
         """
         contract = _contract_of(task)
         options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_NAMES)
-        encode_call = partial(_encode_arguments, contract, arguments, keywords, assumed_options)
-        return await self._enqueue_with(contract, encode_call, **options)
+        return await self._enqueue_with(contract, (arguments, keywords, assumed_options), **options)
 
     @in_caller
     async def enqueue_many(
@@ -342,7 +344,7 @@ class Tasks(Handle):
     async def _enqueue_with(
         self,
         contract: TypedContract,
-        encode_call: Callable[[], bytes],
+        call: _Call | bytes,
         id: str = "",
         delay: Duration | None = None,
         at: Instant | None = None,
@@ -359,15 +361,14 @@ class Tasks(Handle):
             self._store, contract, id, delay, at, priority, expires, after, replace
         )
 
-        def enqueue(body: bytes, time_left: float) -> Awaitable[TaskHandle[Any]]:
+        keys = (id,) if id else ()
+        with self._kernel.log.writes.turn("enqueues", timeout, TIMEOUT, keys) as turn:
+            await turn.wait_to_encode(call)
+            body = call if isinstance(call, bytes) else _encode_arguments(contract, *call)
             _check_arguments(contract, body)
             request = msgspec.structs.replace(template, arguments=body)
-            return self._enqueue(contract, request, time_left)
-
-        # Large writes take turns, so `large_writes` decides when to encode and when to enqueue.
-        handle = await self._kernel.log.large_writes.run(
-            encode_call, len, enqueue, timeout, TIMEOUT, keys=(id,) if id else (), kind="enqueues"
-        )
+            time_left = await turn.wait(len(body))
+            handle = await self._enqueue(contract, request, time_left)
         if self._store.after_enqueue is not None:  # Django's tests wait for the task here.
             await in_node(self._store.after_enqueue(handle))
 
@@ -596,7 +597,7 @@ class TaskEnqueuer(Handle):
     """
 
     def __init__(
-        self, enqueue: Callable[[TypedContract, Callable[[], bytes]], Awaitable[TaskHandle[Any]]]
+        self, enqueue: Callable[[TypedContract, _Call], Awaitable[TaskHandle[Any]]]
     ) -> None:
         self._enqueue = enqueue
 
@@ -619,10 +620,7 @@ class TaskEnqueuer(Handle):
             arguments: The function's positional arguments.
             keywords: The function's keyword arguments. None of them is treated as an option.
         """
-        contract = _contract_of(task)
-        return await self._enqueue(
-            contract, partial(_encode_arguments, contract, arguments, keywords)
-        )
+        return await self._enqueue(_contract_of(task), (arguments, keywords, ()))
 
 
 async def enqueue_json(
@@ -631,7 +629,7 @@ async def enqueue_json(
     """Enqueue a task whose arguments stay JSON, because only its worker knows their types."""
     sent = {"p": arguments} if isinstance(arguments, list) else {"p": [], "k": arguments}
     contract = _contract_of(remote(name, returns=Any))
-    return await tasks._enqueue_with(contract, partial(msgspec.json.encode, sent), **options)
+    return await tasks._enqueue_with(contract, msgspec.json.encode(sent), **options)
 
 
 async def change_all(
@@ -694,7 +692,7 @@ def build_request(
     if (timeout := options.pop("timeout", None)) is not None:
         require_seconds("timeout", timeout)
     template = _template(store, contract, **options)
-    body = _encode_arguments(contract, arguments, keywords, assumed_options)
+    body = call if isinstance(call, bytes) else _encode_arguments(contract, *call)
     (request,) = _complete(store, contract, template, [(template.id, body)])
     return request
 

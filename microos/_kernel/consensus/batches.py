@@ -35,7 +35,6 @@ from microos._kernel.execution.handle import current_front_end, in_caller
 from microos._kernel.execution.scheduler import Cancellable, TaskScheduler, Waiter
 from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import QueueStatistics
-from microos._kernel.write_shedding import SendWindow, rejection_deadline
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -58,11 +57,8 @@ GRACE = 0.01
 """Seconds of grace after a request's deadline, so that its command can report its own error."""
 
 
-def in_batches(
-    items: Iterable[T], records_of: Callable[[T], Sequence[bytes]], bytes_max: float = inf
-) -> Iterator[list[T]]:
+def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -> Iterator[list[T]]:
     """Split `items` into batches whose records fit into one command."""
-    bytes_max = min(bytes_max, limits.EVENT_BATCH_BYTES)
     batch: list[T] = []
     batch_records = 0
     batch_bytes = 0
@@ -71,7 +67,7 @@ def in_batches(
         item_bytes = sum(map(len, records))
         batch_records += len(records)
         batch_bytes += item_bytes
-        is_over = batch_records > limits.EVENT_BATCH_SIZE or batch_bytes > bytes_max
+        is_over = batch_records > limits.EVENT_BATCH_SIZE or batch_bytes > limits.EVENT_BATCH_BYTES
         if batch and is_over:
             # An item is never split, so this one starts the next batch.
             yield batch
@@ -89,8 +85,6 @@ class _BatchedRequest(msgspec.Struct, Generic[T, R], eq=False):
     items: Sequence[T]
     encoded: Sequence[bytes]
     deadline: float
-    finish_by: float
-    """See `rejection_deadline`."""
     outcome: R | Exception | None = None
     has_timed_out: bool = False
     """Whether the request ran out of time while it was still queued."""
@@ -134,10 +128,8 @@ class BatchWriter(Generic[T, R]):
             encoded: The items as they appear in the command, which determines the size of a batch.
         """
         kernel = self._kernel
-        now = self._clock.now()
-        deadline = now + timeout
         request: _BatchedRequest[T, R] = _BatchedRequest(
-            items, encoded, deadline, rejection_deadline(deadline, now)
+            items, encoded, self._clock.now() + timeout
         )
         target = _BatchTarget(self._clock.now, self._commit, session)
 
@@ -211,14 +203,12 @@ class _BatchTarget(msgspec.Struct, Generic[T, R]):
     now: Callable[[], float]
     commit_batch: CommitBatch[T, R]
     session: NodeSession | None
-    window: SendWindow = msgspec.field(default_factory=SendWindow)
 
     async def commit(self, requests: list[_BatchedRequest[T, R]]) -> None:
         """Commit requests that fit into one command, and set their outcomes."""
         items = [request.items for request in requests]
-        sent_at = self.now()
         # The command lasts as long as its most patient request. The queue expires the others.
-        timeout = max([request.deadline for request in requests]) - sent_at
+        timeout = max([request.deadline for request in requests]) - self.now()
         try:
             results = await self.commit_batch(items, timeout, self.session)
         except Exception as error:
@@ -234,8 +224,6 @@ class _BatchTarget(msgspec.Struct, Generic[T, R]):
                 for request in requests:
                     request.outcome = copy_error(error)
         else:
-            size = sum([len(item) for request in requests for item in request.encoded])
-            self.window.record_answer(sent_at, self.now(), size)
             for request, result in zip(requests, results, strict=True):
                 request.outcome = result
 
@@ -299,11 +287,9 @@ class _RequestQueue(Generic[T, R]):
         while self._waiting:
             started = self._scheduler.now()
             # Take as many of the oldest requests as fit into one command.
-            bytes_max = self._target.window.size
-            batch = next(in_batches(self._waiting, lambda request: request.encoded, bytes_max))
+            batch = next(in_batches(self._waiting, lambda request: request.encoded))
             await self._commit(batch)
             await self._let_next_batch_fill(len(batch), started)
-            self._refuse_late()
 
         # Close now rather than when the task has exited, or a request that joined in between would
         # be left behind.
@@ -322,17 +308,6 @@ class _RequestQueue(Generic[T, R]):
         for waiter in self._sent.values():
             waiter.settle(None)
         self._sent = {}
-
-    def _refuse_late(self) -> None:
-        """Fail the application's waiting requests that the next batch would be too late for."""
-        window = self._target.window  # It estimates how long a write takes, or 0 if unknown.
-        if not window.time_needed:
-            return
-        now = self._scheduler.now()
-        done_at = now + window.time_needed
-        for request in [each for each in self._waiting if each.finish_by < done_at]:
-            request.has_timed_out = True  # The queue's statistics count it as a timeout.
-            self._fail(request, window.rejection(now))
 
     async def _let_next_batch_fill(self, last_size: int, last_started: float) -> None:
         """Pause after a batch, if that is likely to make the next one larger."""

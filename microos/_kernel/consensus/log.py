@@ -25,7 +25,7 @@ from microos._kernel.consensus.sessions.session import HISTORY_REPLACED, NodeSes
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.handle import in_caller, in_node
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.large_writes import WriteQueue
 from microos._kernel.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.statistics import names_of
@@ -67,7 +67,7 @@ class ReplicatedLog:
         members: MemberDirectory,
         state_machines: StateMachineRegistry,
         paths: DataPaths[DataPath],
-        large_writes: LargeWriteQueue,
+        writes: WriteQueue,
         current: CurrentGroup,
         explain: Callable[[], str],
     ) -> None:
@@ -77,9 +77,9 @@ class ReplicatedLog:
         self._members = members
         self._state_machines = state_machines
         self._paths = paths
-        self.large_writes = large_writes
+        self.writes = writes
         """Where the application's events, tasks and durable values wait before they get here."""
-        large_writes.shedder.is_reachable = lambda: self.has_leader
+        writes.is_reachable = lambda: self.has_leader
         self._current = current
         self._explain = explain
 
@@ -186,7 +186,7 @@ class ReplicatedLog:
                     if error.reason != HISTORY_REPLACED or session is not None:
                         raise
                 else:
-                    self.large_writes.report_progress(len(command))
+                    self.writes.report_progress(len(command))
                     return data
 
     @in_caller

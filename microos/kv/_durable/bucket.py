@@ -63,7 +63,7 @@ class DurableBucket(Bucket[T]):
         *,
         is_for_move: bool = False,
     ) -> None:
-        super().__init__(options, kernel.log.large_writes, kernel.runtime.clock)
+        super().__init__(options, kernel.log.writes, kernel.runtime.clock)
         self._kernel = kernel
         self._driver = driver
         self._store = store
@@ -273,7 +273,9 @@ class DurableBucket(Bucket[T]):
                 f"bucket {self.name!r}, key {key!r}: the increment timed out waiting for updates "
                 "of the key; nothing was written, so it is safe to retry"
             )
-        total: int = await self._update(key, lambda n: n + amount, 0, ttl, time_left, run_inline)
+        # The increment has been admitted, and mustn't wait for the room that it takes itself.
+        turn = self._turn(None, time_left)
+        total: int = await self._update(key, lambda n: n + amount, 0, ttl, turn, run_inline)
         return total
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:

@@ -27,7 +27,7 @@ from microos._base.types import Version
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.handle import Executor, in_caller, in_node, run_inline
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.large_writes import WriteQueue
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -46,7 +46,7 @@ from microos.kv._engines.client import (
     EngineWrite,
 )
 from microos.kv._engines.markers import BucketMarkers
-from microos.kv._memory.driver import StoreDriver, create_large_write_queue
+from microos.kv._memory.driver import StoreDriver, create_write_queue
 from microos.ring.entry import (
     NO_VERSION,
     VERSION_SIZE,
@@ -81,7 +81,7 @@ class BucketEngines:
         self._clients_by_url: dict[str, EngineClient] = {}
         self._routes: list[tuple[str, EngineClient | None]] = []
         """Each `fnmatch` pattern and its engine client, with the most specific pattern first."""
-        self.large_writes: dict[EngineClient, LargeWriteQueue] = {}
+        self.writes: dict[EngineClient, WriteQueue] = {}
         """Each engine has a queue of its own, so that its outage doesn't hold up the others."""
         self.markers: dict[EngineClient, BucketMarkers] = {}
 
@@ -96,9 +96,9 @@ class BucketEngines:
         escaped = pattern.replace("[", "[[]").replace("?", "[?]")
         engine_client = self._client_for_url(setting, url)
         self._routes.append((escaped, engine_client))
-        if engine_client is not None and engine_client not in self.large_writes:
-            queue = create_large_write_queue(self.kernel, f"{setting}.large_writes")
-            self.large_writes[engine_client] = queue
+        if engine_client is not None and engine_client not in self.writes:
+            queue = create_write_queue(self.kernel, setting)
+            self.writes[engine_client] = queue
             self.markers[engine_client] = BucketMarkers(engine_client)
 
     def _client_for_url(self, setting: str, url: str) -> EngineClient | None:
@@ -194,7 +194,7 @@ class EngineBucket(Bucket[T]):
         durable: bool,
         evict: bool,
     ) -> None:
-        super().__init__(options, engines.large_writes[engine_client], engines.driver.scheduler)
+        super().__init__(options, engines.writes[engine_client], engines.driver.scheduler)
         self._kernel = engines.kernel
         self._driver = engines.driver
         self._engine_client = engine_client
@@ -325,7 +325,7 @@ class EngineBucket(Bucket[T]):
             request = self._write_request(batch, ttl_ms)
             try:
                 results += await self._run(bulk_operation_of(batch), request, wait)
-                self._large_writes.report_progress(size)
+                self._writes.report_progress(size)
             except MicroosError as error:
                 results += [error] * len(batch)
         return [version_to_int(each) if isinstance(each, bytes) else each for each in results]
@@ -364,7 +364,8 @@ class EngineBucket(Bucket[T]):
         (total,) = await self._run("incr", request, wait)
         counters = cast("Bucket[int]", self)
         if total is None:  # The stored value is not an integer that the engine can add to.
-            return await counters._update(key, lambda n: n + amount, 0, ttl, wait, run_inline)
+            turn = self._turn(None, wait)  # The increment has already been admitted.
+            return await counters._update(key, lambda n: n + amount, 0, ttl, turn, run_inline)
         return counters._decode_value(key, total)
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:

@@ -45,7 +45,7 @@ class RingBucket(Bucket[T]):
         *,
         evict: bool,
     ) -> None:
-        super().__init__(options, driver.large_writes, driver.scheduler)
+        super().__init__(options, driver.writes, driver.scheduler)
         self._driver = driver
         self._access = access
         self._durable = durable
@@ -232,7 +232,7 @@ class RingBucket(Bucket[T]):
                     size,
                     consistency_one=consistency_one,
                 )
-                self._large_writes.report_progress(size)
+                self._writes.report_progress(size)
             except MicroosError as error:
                 # Raising it would hide that the earlier batches may have been written.
                 results += [error] * len(batch)

@@ -14,8 +14,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
-from sys import maxsize
 
 from microos._base import limits
 from microos._base.callbacks import do_nothing
@@ -25,9 +23,7 @@ from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.calls.driver import BATCH_THRESHOLD, CallDriver
 from microos._kernel.calls.store_connection import RequestOutcome
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.write_shedding import SendWindow, rejection_deadline
 from microos.errors import (
-    ConflictError,
     MicroosError,
     NoQuorumError,
     OverloadedError,
@@ -40,9 +36,6 @@ from microos.ring.core import StoreCore, StoreEffects
 HISTORY_REPLACED = (
     "the cluster's history was replaced while the operation was in flight; retry the operation"
 )
-
-REQUEST_BYTES = 100
-"""Roughly the size of a request without its value."""
 
 BeginOperation = Callable[[StoreCore, float], int]
 """Starts an operation, given the core and the current time, and returns its number."""
@@ -81,9 +74,6 @@ class StoreCoordinator:
             "kv.operations", scheduler, limits.KV_OPERATIONS_MAX, scheduler.waiter
         )
         """Limits the operations in flight. A large write counts as several."""
-        self._window = SendWindow()
-        self._write_bytes = WeightedSemaphore("kv.operations", scheduler, maxsize, scheduler.waiter)
-        """Keeps the application's small writes within `_window`."""
 
     def _running_core(self) -> StoreCore:
         """Return the core on which to start an operation.
@@ -121,10 +111,6 @@ class StoreCoordinator:
             if not self.capacity.try_acquire(units):
                 await self.capacity.acquire(deadline, units)
             try:
-                if self.capacity.used > units:  # A lone operation has no backlog.
-                    finish_by = rejection_deadline(deadline, self.scheduler.now())
-                    if finish_by < inf:
-                        return await self._write_in_turn(begin, deadline, finish_by, size)
                 return await self._start_operation(begin)
             finally:
                 self.capacity.release(units)
@@ -148,49 +134,6 @@ class StoreCoordinator:
             # Waiting would gain little, or would hold up a result that is already known.
             self._pump(core)
         return waiter.wait(partial(self._cancel, core, number))
-
-    async def _write_in_turn(
-        self, begin: BeginOperation, deadline: float, finish_by: float, size: int
-    ) -> object:
-        """Run the application's write once the window has room, unless that is too late.
-
-        `_window` derives a limit on the bytes in flight from the writes' latency, and
-        `_write_bytes` enforces it. We queue until `deadline`. Under load, a write that probably
-        can't end by `finish_by`, when its caller gives up, is rejected without being sent.
-        """
-        size += REQUEST_BYTES
-        now = self.scheduler.now
-        room = self._write_bytes
-        must_wait = not room.try_acquire(size)
-        if must_wait:
-            window = self._window
-            try:
-                await room.acquire(deadline, size)
-            except OverloadedError:
-                raise window.rejection(now()) from None
-        is_full = self.capacity.used >= limits.KV_OPERATIONS_MAX
-        sent_at = now()
-        in_flight = room.used
-        self._window.record_send(sent_at, in_flight)
-        self._apply_window()
-        try:
-            if (must_wait or is_full) and finish_by - sent_at < self._window.time_needed:
-                raise self._window.rejection(sent_at)
-            result = await self._start_operation(begin)
-            self._window.record_answer(sent_at, now(), in_flight)
-            return result
-        except ConflictError:  # This is an answer too, so its latency counts.
-            self._window.record_answer(sent_at, now(), in_flight)
-            raise
-        finally:
-            self._apply_window()
-            room.release(size)
-            if not room.used:  # Start afresh when idle, so a past overload limits nothing.
-                self._window = SendWindow()
-                room.resize(maxsize)
-
-    def _apply_window(self) -> None:
-        self._write_bytes.resize(int(min(self._window.size, maxsize)))
 
     async def run_all(
         self, name: str, starters: Sequence[BeginOperation], deadline: float, size: int = 0

@@ -29,7 +29,7 @@ from microos._kernel.calls.store_connection import REQUESTS_MAX
 from microos._kernel.combiner import UpdateCombiner
 from microos._kernel.execution.handle import in_node
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.large_writes import WriteQueue
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos._kernel.statistics import QueueStatistics, names_of
 from microos._kernel.storage.tables import TableDirectory
@@ -76,16 +76,16 @@ PROGRESS_INTERVAL = 1.0
 """Minimum seconds between announcements of this node's progress in filling its replicas."""
 
 
-def create_large_write_queue(kernel: Kernel, name: str) -> LargeWriteQueue:
-    """Return a new queue for the large values of the ring, or of one external engine."""
-    queue = LargeWriteQueue(
+def create_write_queue(kernel: Kernel, name: str) -> WriteQueue:
+    """Return a new queue for the writes to the ring, or to one external engine."""
+    queue = WriteQueue(
         name,
         kernel.calls.scheduler,
         kernel.tasks.portal,
         kernel.paths,
         kernel.backpressure,
-        window_min=limits.KV_WRITE_WINDOW_MIN,
-        window_max=limits.KV_WRITE_WINDOW_MAX,
+        large_min=limits.KV_WRITE_WINDOW_MIN,
+        large_max=limits.KV_WRITE_WINDOW_MAX,
     )
     kernel.telemetry.add_queues(queue.statistics)
     return queue
@@ -190,7 +190,7 @@ class StoreDriver(StoreCoordinator):
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner(
             "kv.updates", runtime.random("kv.updates")
         )
-        self.large_writes = create_large_write_queue(kernel, "kv.large_writes")
+        self.writes = create_write_queue(kernel, "kv")
         self.watches = KeyWatches(self.scheduler, lambda: self.core, self._channel.send)
         self.mirror_reader: MirrorReader | None = None
         """Lets a client read the keys of its directory's member in place."""

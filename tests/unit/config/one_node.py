@@ -18,7 +18,7 @@ from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.large_writes import WriteQueue
 from microos.config._config import Config
 from microos.config._edits import ConfigEdits
 from microos.config._resolver import ConfigResolver
@@ -49,8 +49,8 @@ class OneNode:
         unused: Any = None  # No write has to wait, because each one completes immediately.
         portal: Any = SimpleNamespace(marshal=lambda function: function)
         self.backpressure = Backpressure(self.runtime.clock, portal, unused)
-        self.large_writes = LargeWriteQueue(
-            "log.large_writes", self.scheduler, unused, unused, self.backpressure, window_max=1
+        self.writes = WriteQueue(
+            "log", self.scheduler, unused, unused, self.backpressure, large_max=2**20
         )
         self._index = 0
         # This object stands in for every part of the kernel.

@@ -28,7 +28,7 @@ from microos._base.types import Version
 from microos._kernel.combiner import UpdateCombiner
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.large_writes import WriteQueue
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -80,13 +80,13 @@ class Local:
         )
         self.updates: UpdateCombiner[bytes | None] = UpdateCombiner("kv.updates", random.Random(1))
         unused: Any = None  # No write has to wait, because each one completes immediately.
-        self.large_writes = LargeWriteQueue(
-            "kv.large_writes",
+        self.writes = WriteQueue(
+            "kv",
             self.scheduler,
             unused,
             unused,
             unused,
-            window_max=limits.KV_WRITE_WINDOW_MAX,
+            large_max=limits.KV_WRITE_WINDOW_MAX,
         )
 
     def deadline_after(self, seconds: float) -> float:

@@ -50,7 +50,7 @@ BOUNDED = {
     "TokenCodec._signed": "DECISIONS_MAX",
     "TransitClock._peers": "PEERS_MAX",
     "TtlClock.offsets": "READINGS_MAX",
-    "WriteShedder._shedder_of": "KINDS_MAX",
+    "WriteQueue._shedder_of": "KINDS_MAX",
     "microos._base.reading._unused_buffers": "one for each concurrent read",
     "_RetentionBucket._retained_at": "TRACES_WAITING",
 }

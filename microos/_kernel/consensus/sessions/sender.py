@@ -31,7 +31,6 @@ from microos._kernel.consensus.sessions.expiry import LogAccess
 from microos._kernel.consensus.sessions.session import NodeSession, abandoned_error
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.write_shedding import QUICK, SendWindow, rejection_deadline
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -58,12 +57,6 @@ class _Command(msgspec.Struct, eq=False):
     waiter: Waiter[bytes]
     sequence: int = 0
     sent: _SentBatch | None = None
-    queued_at: float = inf
-    finish_by: float = inf
-    """See `rejection_deadline`."""
-
-    def is_refusable(self) -> bool:
-        return self.finish_by < inf
 
 
 class _SessionQueue:
@@ -73,28 +66,6 @@ class _SessionQueue:
         self.session = session
         self.waiting: dict[_Command, None] = {}
         self.in_flight = 0
-        self.bytes_in_flight = 0
-        self.window = SendWindow()
-        self.has_new_urgent = False
-        """Whether a command that is never refused may be waiting behind others that can be."""
-
-    def move_urgent_ahead(self) -> None:
-        """Reorder the waiting commands. The sort is stable, so each kind keeps its own order."""
-        # Large events, tasks and values are never refused here, so a burst of them would overtake
-        # the other writes until those had timed out. We therefore take a few of those along.
-        small = limits.SMALL_WRITE_MAX
-        if any(len(each.body) > small and not each.is_refusable() for each in self.waiting):
-            room = small
-            for command in filter(_Command.is_refusable, self.waiting):
-                # The write that overshoots the room goes too. Otherwise, one that is larger than
-                # the room would never go, and would block those behind it. That is true of a large
-                # config change, and of a value that its key and headers take over the limit.
-                command.finish_by = inf
-                room -= len(command.body)
-                if room <= 0:
-                    break
-        self.waiting = dict.fromkeys(sorted(self.waiting, key=_Command.is_refusable))
-        self.has_new_urgent = False
 
 
 class _SentBatch(msgspec.Struct, eq=False):
@@ -105,9 +76,6 @@ class _SentBatch(msgspec.Struct, eq=False):
     commands: list[_Command]
     callers: int
     """The number of commands whose callers are still waiting."""
-    sent_at: float
-    bytes_in_flight: int
-    """The bytes that its queue had in flight just after this batch was sent."""
     log: LogAccess | None = None
     """The group to which the batch was last posted, or None if it went directly to the leader."""
     cancel: Callable[[], None] = do_nothing
@@ -178,10 +146,6 @@ class CommandSender:
         queue.waiting[command] = None
 
         if self._batches_in_flight or len(queue.waiting) > 1:
-            if session is not None:
-                command.queued_at = self._scheduler.now()
-                command.finish_by = rejection_deadline(deadline, command.queued_at)
-                queue.has_new_urgent |= not command.is_refusable()
             # The sender is busy, so let the commands of this iteration form a batch.
             self._alarm.check_by(deadline)
             self._flush_soon()
@@ -221,27 +185,10 @@ class CommandSender:
             return
 
         while queue.waiting and queue.in_flight < IN_FLIGHT_MAX:
-            now = self._scheduler.now()
-            first = next(iter(queue.waiting))
-            has_waited = now > first.queued_at + QUICK
-            if has_waited and first.finish_by - now < queue.window.time_needed:
-                self._cancel(queue, first)
-                first.waiter.settle(queue.window.rejection(now))
-                continue
-            # Holding a command back only helps if we may still refuse it. A renewal must go now,
-            # even if it has to overtake the application's writes.
-            if queue.bytes_in_flight >= queue.window.size and first.is_refusable():
-                if not queue.has_new_urgent:
-                    return
-                queue.move_urgent_ahead()
-                continue
-
             commands = self._take_batch(queue)
-            queue.bytes_in_flight += sum([len(command.body) for command in commands])
-            queue.window.record_send(now, queue.bytes_in_flight)
             batch = CommandBatch(
                 commands=_assign_sequences(commands, session),
-                deadline=first.deadline,
+                deadline=commands[0].deadline,
                 history=history,
                 calls=self._calls,
                 is_on_path=self._is_on_path,
@@ -249,7 +196,7 @@ class CommandSender:
             )
 
             # Record the batch before posting it, because `_ended` may be called immediately.
-            sent = _SentBatch(batch, queue, commands, len(commands), now, queue.bytes_in_flight)
+            sent = _SentBatch(batch, queue, commands, len(commands))
             self._batches_in_flight[batch] = sent
             queue.in_flight += len(commands)
             for command in commands:
@@ -277,7 +224,6 @@ class CommandSender:
             fits = (
                 len(commands) < limits.COMMAND_BATCH_SIZE
                 and size <= limits.COMMAND_BATCH_BYTES
-                and queue.bytes_in_flight + size <= queue.window.size
                 and not command.at_leader
                 and first.deadline <= command.deadline <= latest_deadline
             )
@@ -331,9 +277,6 @@ class CommandSender:
             self._complete(sent, outcome)
 
     def _complete(self, sent: _SentBatch, outcome: BatchOutcome) -> None:
-        if not isinstance(outcome, MicroosError):
-            now = self._scheduler.now()
-            sent.queue.window.record_answer(sent.sent_at, now, sent.bytes_in_flight)
         for number, command in enumerate(sent.commands):
             if command.sent is not None:
                 self._finish(sent, command)
@@ -359,7 +302,6 @@ class CommandSender:
         if queue.session is not None:
             queue.session.finish(command.sequence)
         queue.in_flight -= 1
-        queue.bytes_in_flight -= len(command.body)
         sent.callers -= 1
         if not sent.callers:
             del self._batches_in_flight[sent.batch]

@@ -115,7 +115,8 @@ class UpdateUsers:
             bucket = self._node.kv.bucket(
                 f"{place}-{UPDATED}", list[int], durable=place == "durable"
             )
-            return await bucket._update(UPDATED, change, [], None, timeout, self._run_late)
+            turn = bucket._turn(bucket._kind("updates"), timeout)
+            return await bucket._update(UPDATED, change, [], None, turn, self._run_late)
 
         def change_document(document: dict[str, list[int]]) -> dict[str, list[int]]:
             return {"numbers": change(document.get("numbers", []))}
