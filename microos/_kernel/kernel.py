@@ -8,7 +8,8 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     access      the authorization policy         ring            key ownership
     denials     the requests that were denied    paths           data paths outside this thread
     readiness   why the node isn't ready         shutdown        draining and handovers
-    engines     pings of external engines
+    engines     pings of external engines        any_member      requests to whichever responds
+    broadcaster requests to every node
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
@@ -20,6 +21,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+import msgspec
 import trio
 
 from microos._base import limits
@@ -29,11 +31,14 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.access_control import AccessControl
 from microos._kernel.backpressure import Backpressure
+from microos._kernel.calls.broadcast import Broadcaster
+from microos._kernel.consensus.ask_member.failover import AnyMember
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.feed.last_known import is_copy
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.quorum_check import QuorumCheck
+from microos._kernel.consensus.retention import ClockReading, ExpiringStateMachine, RetentionTimer
 from microos._kernel.consensus.role import RaftRole
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.consensus.wall_clocks import VoterWallClocks
@@ -111,6 +116,9 @@ class Kernel:
         self.paths = self.transport.paths
         self.members = self.transport.members
         self.members.on_change(self.access.forget_admitted)
+        self.broadcaster = Broadcaster(
+            self.runtime.clock, self.calls, self.members, self.access, self.access_control
+        )
         self.finder = ClusterFinder(local, self.transport, self.members)
         self.starvation = StarvationDetector(
             self.runtime, self.telemetry, self.members, self.transport.links
@@ -142,6 +150,9 @@ class Kernel:
             current=current,
             explain=self.readiness.reason,
         )
+        self.any_member = AnyMember(
+            local, self.calls, self.members, self.log, self.readiness.reason
+        )
         self.ring = RingOwnership(local, self.telemetry, self.calls, self.members, self.log)
         self.state_machines.register(self.ring.state_machine, self.ring.report_event)
 
@@ -156,7 +167,7 @@ class Kernel:
         )
 
         # This node's role in the Raft group.
-        parts = GroupParts(
+        parts = self._parts = GroupParts(
             local=local,
             starvation=self.starvation,
             tasks=self.tasks,
@@ -202,6 +213,14 @@ class Kernel:
             self.readiness,
             self.shutdown,
         )
+
+    def add_retention_timer(
+        self, state_machine: ExpiringStateMachine, command: Callable[[ClockReading], msgspec.Struct]
+    ) -> RetentionTimer:
+        """Have the leader remove a state machine's records when they are due, with `command`."""
+        timer = RetentionTimer(self._parts, self.log, self.wall_clocks, state_machine, command)
+        self.shutdown.on_leave(timer.commit_last_reading)
+        return timer
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start all of the node's tasks in `nursery`."""

@@ -22,7 +22,6 @@ import trio
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
-from microos._kernel.calls.broadcast import call_all
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos._peering.import_rules import ImportRules
@@ -185,8 +184,8 @@ class Peerings:
             return []
         kernel = self._kernel
         nodes = kernel.members.adverts.with_log()
-        reports, _ = await call_all(
-            kernel, STATUS, b"", dict[str, _MemberReport], timeout, nodes=nodes
+        reports, _ = await kernel.broadcaster.call_all(
+            STATUS, b"", dict[str, _MemberReport], timeout, nodes=nodes
         )
         by_member = [reports[member] for member in sorted(reports)]
         return [
@@ -235,8 +234,8 @@ class Peerings:
 
     async def _ask_silence(self, name: str, members: Sequence[str]) -> float:
         """Return the seconds since any of these members made progress with a peering's events."""
-        reports, _ = await call_all(
-            self._kernel, STATUS, b"", dict[str, _MemberReport], STANDBY_TIMEOUT, nodes=members
+        reports, _ = await self._kernel.broadcaster.call_all(
+            STATUS, b"", dict[str, _MemberReport], STANDBY_TIMEOUT, nodes=members
         )
         return min([each[name].silence for each in reports.values() if name in each], default=inf)
 

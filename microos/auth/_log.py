@@ -41,7 +41,7 @@ class AuthLog:
         """Whether the last attempt to catch up succeeded."""
         self.retention: RetentionTimer | None = None
         if not kernel.settings.client:
-            self.retention = RetentionTimer(kernel, self.state_machine, ExpireCredentials)
+            self.retention = kernel.add_retention_timer(self.state_machine, ExpireCredentials)
 
     def audit_context(self, by: str = "") -> AuditContext:
         """Return the audit context for a command that is submitted now.

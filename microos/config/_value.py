@@ -16,7 +16,6 @@ from microos._base.codec import Decoder, encode, encode_in_order, type_name
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
-from microos._kernel.calls.broadcast import scatter_gather
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.combiner import UpdateCombiner
 from microos._kernel.execution.handle import (
@@ -414,7 +413,7 @@ class DeclaredValues:
             reply = await self._kernel.calls.attempt(member.node_id, CHECK_ENDPOINT, body, deadline)
             errors.extend(_decode_errors(reply.body))
 
-        _, missing = await scatter_gather(self._kernel, ask, timeout)
+        _, missing = await self._kernel.broadcaster.scatter_gather(ask, timeout)
         return tuple(dict.fromkeys(errors)), missing
 
     async def _serve_validation(self, call: IncomingCall) -> bytes:

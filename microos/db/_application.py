@@ -12,7 +12,6 @@ from collections.abc import Callable
 
 from microos._base.codec import encode
 from microos._base.telemetry.log_record import log_event
-from microos._kernel.calls.broadcast import call_all
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 
@@ -59,7 +58,7 @@ class ApplicationFinder:
         """Return whether this node may relay."""
         if self.is_application is None or self.is_application():
             return True
-        responses, _ = await call_all(self._kernel, ENDPOINT, b"", bool, TIMEOUT)
+        responses, _ = await self._kernel.broadcaster.call_all(ENDPOINT, b"", bool, TIMEOUT)
         return any(responses.values())
 
     async def _respond(self, call: IncomingCall) -> bytes:

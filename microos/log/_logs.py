@@ -57,7 +57,12 @@ class Logs(Handle):
         self._levels = levels
         self._discovery = discovery
         self._query = ClusterQuery[list[LogLine]](
-            kernel, LOGS, self._handle_request, list[LogLine], "logs", "microos:log:read"
+            kernel.broadcaster,
+            LOGS,
+            self._handle_request,
+            list[LogLine],
+            "logs",
+            "microos:log:read",
         )
 
     async def read(

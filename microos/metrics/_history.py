@@ -27,7 +27,7 @@ from microos._base.telemetry.span import CANCELLED
 from microos._base.version import microos_version
 from microos._kernel.calls.broadcast import ClusterQuery
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.ask_member.failover import ask_member, never_final
+from microos._kernel.consensus.ask_member.failover import never_final
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
@@ -200,7 +200,7 @@ class History(Handle):
         """The seconds of CPU time that the process had used by then."""
 
         self._query = ClusterQuery[NodeTraffic](
-            kernel,
+            kernel.broadcaster,
             HISTORY,
             self._handle_request,
             response_type=NodeTraffic,
@@ -279,8 +279,7 @@ class History(Handle):
         self._last_sent = last_number  # From now on, new calls go into another batch.
         body = encode_in_order(self._batches_after(self._last_archived))
         try:
-            await ask_member(
-                self._kernel,
+            await self._kernel.any_member.ask(
                 STORE,
                 body,
                 timeout=inf,  # Only a few members are tried, each for `attempt_timeout`.

@@ -24,7 +24,7 @@ from microos._kernel.calls.broadcast import (
     ClusterQuery,
 )
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.ask_member.failover import ask_member, never_final
+from microos._kernel.consensus.ask_member.failover import never_final
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.errors import MicroosError, UnavailableError
@@ -130,7 +130,7 @@ class MetricReporter:
 
         # The reports stay encoded, so that each can be validated on its own.
         self._query = ClusterQuery[Raw](
-            kernel,
+            kernel.broadcaster,
             METRICS,
             self._respond,
             response_type=Raw,
@@ -234,8 +234,7 @@ class MetricReporter:
 
     async def _send_checkpoint(self, report: MetricReport) -> bool:
         try:
-            await ask_member(
-                self._kernel,
+            await self._kernel.any_member.ask(
                 CHECKPOINT,
                 encode_in_order(report),
                 timeout=inf,
@@ -297,8 +296,7 @@ class MetricReporter:
     async def _scrape_through_member(self, request: MetricRequest, timeout: float) -> ClusterReport:
         # If no member responds, the scrape fails. Without the cluster-level metrics, it would
         # look like an all-clear.
-        response = await ask_member(
-            self._kernel,
+        response = await self._kernel.any_member.ask(
             GATHER,
             encode_in_order(request),
             timeout=inf,

@@ -16,7 +16,6 @@ from contextlib import suppress
 import msgspec
 
 from microos._base.codec import encode
-from microos._kernel.calls.broadcast import call_all
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos.monitor._reports import HealthReports
@@ -97,7 +96,9 @@ class HealthEndpoints:
         running = [each.node_id for each in kernel.members.possibly_running() if not each.is_client]
         others = sorted({*running, *kernel.log.configuration.members()} - {kernel.node_id})
         self._claims_turn = True
-        responses, _ = await call_all(kernel, STATUS, b"", WorkerStatus, TURN_TIMEOUT, nodes=others)
+        responses, _ = await kernel.broadcaster.call_all(
+            STATUS, b"", WorkerStatus, TURN_TIMEOUT, nodes=others
+        )
         staying = [each for each in responses.values() if not (each.unready or each.claims_turn)]
         self._claims_turn = len(staying) == len(others)
         return self._claims_turn
@@ -107,8 +108,8 @@ class HealthEndpoints:
         siblings = await self._siblings()
         if siblings is None:
             return [self._own_status(), WorkerStatus("the data directory can't be read")]
-        responses, _ = await call_all(
-            self._kernel, STATUS, b"", WorkerStatus, TIMEOUT, nodes=siblings
+        responses, _ = await self._kernel.broadcaster.call_all(
+            STATUS, b"", WorkerStatus, TIMEOUT, nodes=siblings
         )
         silent = WorkerStatus("the agent or another worker is starting, or isn't responding")
         missing = len(siblings) - len(responses)

@@ -18,7 +18,6 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._kernel.consensus.ask_member.failover import ask_member
 from microos._kernel.diagnostics import NodeReady
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import Health
@@ -182,7 +181,7 @@ class ClientEventSender:
                 self._kernel.runtime.counters["events.platform_lost"] += 1
                 continue
             batch = [event for _, event in islice(queue, BATCH_SIZE)]
-            await ask_member(self._kernel, REPORT, encode(batch), SEND_TIMEOUT)
+            await self._kernel.any_member.ask(REPORT, encode(batch), SEND_TIMEOUT)
             # The queue may have overflowed in the meantime, so go by number rather than position.
             while queue and queue[0][1].number <= batch[-1].number:
                 queue.popleft()

@@ -193,7 +193,7 @@ class HealthReports:
 
         # Each query both serves its endpoint and asks it of the other nodes.
         self._checks_query = ClusterQuery[list[CheckResult]](
-            kernel,
+            kernel.broadcaster,
             CHECKS,
             self._handle_checks,
             response_type=list[CheckResult],
@@ -201,7 +201,7 @@ class HealthReports:
             scope="microos:service:read",
         )
         self.usage_query = ClusterQuery[ResourceUsage](
-            kernel,
+            kernel.broadcaster,
             USAGE,
             self._handle_usage,
             response_type=ResourceUsage,
@@ -209,7 +209,7 @@ class HealthReports:
             scope="microos:node:read",
         )
         self.denials_query = ClusterQuery[_CountedDenials](
-            kernel,
+            kernel.broadcaster,
             DENIALS,
             self._handle_denials,
             response_type=_CountedDenials,
@@ -218,7 +218,7 @@ class HealthReports:
         )
         # The reports stay encoded, so that each can be validated on its own.
         self.reachability_query = ClusterQuery[dict[str, bytes]](
-            kernel,
+            kernel.broadcaster,
             REACHABILITY,
             self._handle_reachability,
             response_type=dict[str, bytes],
@@ -226,7 +226,7 @@ class HealthReports:
             scope="microos:node:read",
         )
         self.symptoms_query = ClusterQuery[UsageAndSymptoms](
-            kernel,
+            kernel.broadcaster,
             SYMPTOMS,
             self._handle_symptoms,
             response_type=UsageAndSymptoms,

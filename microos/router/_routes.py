@@ -26,7 +26,6 @@ from microos._base.limits import KEY_SIZE
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import OpenSpan
 from microos._base.telemetry.trace_context import with_split_entry
-from microos._kernel.calls.broadcast import call_all
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
@@ -216,8 +215,8 @@ class Routes(Handle):
     async def _compare(self) -> None:
         """Collect the latest outcomes from all nodes, and roll back any failing versions."""
         splits = list(self._routing.splits.values())
-        responses, _ = await call_all(
-            self._kernel, TALLIES_ENDPOINT, b"", dict[str, SplitTallies], RESPONSE_TIMEOUT
+        responses, _ = await self._kernel.broadcaster.call_all(
+            TALLIES_ENDPOINT, b"", dict[str, SplitTallies], RESPONSE_TIMEOUT
         )
         verdicts: list[tuple[dict[str, float], Rollback]] = []
         for split in splits:

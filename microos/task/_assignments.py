@@ -82,7 +82,7 @@ class AssignmentFeed:
         self._session: int | None = None
         """The session of this node's latest poll."""
         self._polls = MemberQuery(
-            store.kernel,
+            store.kernel.any_member,
             "microos.task.assignments",
             Decoder[PollAssignments](PollAssignments),
             Decoder[WorkerNews](WorkerNews),

@@ -157,7 +157,7 @@ class TaskInspector:
         self._locks = locks
         self._discovery = discovery
         self._queries = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.task.inspect",
             _decode_question,
             _decode_reading,

@@ -91,7 +91,7 @@ class TaskResults:
         self._is_starting = False
         """Whether a poll has been spawned, and has yet to take its tasks from `_unpolled`."""
         self._queries = MemberQuery(
-            store.kernel,
+            store.kernel.any_member,
             "microos.task.result",
             Decoder[AwaitTasks](AwaitTasks),
             Decoder[_Outcomes](_Outcomes),

@@ -121,9 +121,15 @@ class TaskStore:
         self._sleepers: dict[trio.Event, Callable[[], bool]] = {}
         """The condition that each task in `wait_until` is waiting for."""
 
-        self._batches = BatchWriter(kernel, "task.operations", self._commit)
+        self._batches = BatchWriter(
+            kernel.runtime.clock,
+            kernel.transport,
+            kernel.telemetry,
+            "task.operations",
+            self._commit,
+        )
         self._lookups = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.task.status",
             Decoder[TaskLookup](TaskLookup),
             Decoder[FoundTask | None](FoundTask | None),
@@ -132,21 +138,21 @@ class TaskStore:
             is_final=lambda error: isinstance(error, RejectedError),
         )
         self._rooms = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.task.room",
             Decoder[str](TaskName),
             Decoder[QuotaUsage](QuotaUsage),
             self._measure_room,
         )
         self._secrets = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.task.takes_secrets",
             Decoder[str](TaskName),
             Decoder[bool](bool),
             self._declares_secrets,
         )
         self._known_keys = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.task.known",
             Decoder[list[str]](_Keys),
             Decoder[list[bool]](list[bool]),
@@ -155,7 +161,7 @@ class TaskStore:
 
         # A client keeps no copy of the state, and sends its lookups to a member instead.
         if not kernel.settings.client:
-            self._retention = RetentionTimer(kernel, self.state_machine, ExpireTasks)
+            self._retention = kernel.add_retention_timer(self.state_machine, ExpireTasks)
             kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
             kernel.shutdown.add_handover("tasks", self._tasks_at_risk)
 

@@ -28,7 +28,6 @@ from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.types import NodeId
 from microos._kernel.calls.broadcast import (
     ClusterQuery,
-    call_all,
 )
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.calls.outgoing import Outcome
@@ -186,7 +185,7 @@ class Traces(Handle):
 
         # The questions that this node can ask of all nodes, and answers when they ask.
         self._spans_query = ClusterQuery[list[Span]](
-            kernel,
+            kernel.broadcaster,
             SPANS,
             self._handle_spans,
             response_type=list[Span],
@@ -194,7 +193,7 @@ class Traces(Handle):
             scope=READ_SCOPE,
         )
         self._search_query = ClusterQuery[Candidates](
-            kernel,
+            kernel.broadcaster,
             SEARCH,
             self._handle_search,
             response_type=Candidates,
@@ -202,7 +201,7 @@ class Traces(Handle):
             scope=READ_SCOPE,
         )
         self._describe_query = ClusterQuery[list[TraceDigest]](
-            kernel,
+            kernel.broadcaster,
             DESCRIBE,
             self._handle_describe,
             response_type=list[TraceDigest],
@@ -210,7 +209,7 @@ class Traces(Handle):
             scope=READ_SCOPE,
         )
         self._match_query = ClusterQuery[list[str]](
-            kernel,
+            kernel.broadcaster,
             MATCH_ENDPOINT,
             self._handle_match,
             response_type=list[TraceId],
@@ -362,7 +361,7 @@ class Traces(Handle):
         """
         _check_id(id)
         self._kernel.access.require_scope("trace.delete", ADMIN)
-        await call_all(self._kernel, FORGET, encode(id), None, timeout)
+        await self._kernel.broadcaster.call_all(FORGET, encode(id), None, timeout)
         with self._recorder.span(INTERNAL, "delete"):
             await self._bucket.delete(id, timeout=timeout)
 

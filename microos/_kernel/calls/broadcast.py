@@ -13,18 +13,87 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
+import msgspec
 import trio
 
+from microos._base.clock import Clock
 from microos._base.codec import Decoder
-from microos._base.security.access import actor, on_behalf_of
+from microos._base.security.access import Authorizer, actor, on_behalf_of
+from microos._kernel.access_control import AccessControl
+from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import Handler, IncomingCall
 from microos._kernel.calls.outgoing import command_flags
-from microos._kernel.kernel import Kernel
+from microos._kernel.membership.directory import MemberDirectory
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.rpc.messages import COMMAND, HandlerResponse
 
 T = TypeVar("T")
+
+
+class Broadcaster(msgspec.Struct, frozen=True):
+    """Calls every node of the cluster."""
+
+    clock: Clock
+    calls: CallDriver
+    members: MemberDirectory
+    access: Authorizer
+    access_control: AccessControl
+
+    async def call_all(
+        self,
+        endpoint: str,
+        body: bytes,
+        response_type: Any,
+        timeout: float,
+        *,
+        nodes: Collection[str] | None = None,
+    ) -> tuple[dict[str, Any], tuple[str, ...]]:
+        """Call an endpoint on every node concurrently.
+
+        Args:
+            timeout: Seconds to wait for the responses.
+            nodes: The IDs of the nodes to call, or None to call them all.
+
+        Returns:
+            The responses keyed by node name, and the names of the nodes that failed to respond.
+        """
+        decode: Decoder[Any] = Decoder(response_type)
+
+        async def call(member: GossipMember, deadline: float) -> Any:
+            response = await self.calls.attempt(member.node_id, endpoint, body, deadline)
+            return decode(response.body)
+
+        return await self.scatter_gather(call, timeout, nodes)
+
+    async def scatter_gather(
+        self,
+        call: Callable[[GossipMember, float], Awaitable[T]],
+        timeout: float,
+        nodes: Collection[str] | None = None,
+    ) -> tuple[dict[str, T], tuple[str, ...]]:
+        """Like `call_all`, but `call` makes each request, given the member and the deadline."""
+        deadline = self.clock.now() + timeout
+        responses: dict[str, T] = {}
+
+        async def call_one(member: GossipMember) -> None:
+            with suppress(MicroosError):  # The node is reported as missing in the result.
+                responses[member.name] = await call(member, deadline)
+
+        # A node that has left isn't expected to respond, so it doesn't count as missing either.
+        listed = listed_members(self.members.all())
+        members = [member for member in listed if member.state is not MemberState.LEFT]
+        if nodes is not None:
+            members = [member for member in members if member.node_id in nodes]
+
+        async with trio.open_nursery() as nursery:
+            for member in members:
+                # A dead node is reported as missing, without making the caller wait for it.
+                if member.state is not MemberState.DEAD:
+                    nursery.start_soon(call_one, member)
+
+        missing = {member.name for member in members} - responses.keys()
+        return responses, tuple(sorted(missing))
 
 
 class ClusterQuery(Generic[T]):
@@ -38,7 +107,7 @@ class ClusterQuery(Generic[T]):
 
     def __init__(
         self,
-        kernel: Kernel,
+        broadcaster: Broadcaster,
         endpoint: str,
         handler: Handler,
         response_type: Any,
@@ -47,23 +116,23 @@ class ClusterQuery(Generic[T]):
         *,
         while_draining: bool = False,
     ) -> None:
-        self._kernel = kernel
+        self._broadcaster = broadcaster
         self._endpoint = endpoint
         self._handler = handler
         self._response_type = response_type
         self._operation = operation
         self._scope = scope
 
-        kernel.calls.serve(endpoint, self._serve, while_draining=while_draining)
+        broadcaster.calls.serve(endpoint, self._serve, while_draining=while_draining)
 
     def authorize(self) -> None:
         """Raise `UnauthorizedError` unless the current actor may run the query."""
-        self._kernel.access.require_scope(self._operation, self._scope)
+        self._broadcaster.access.require_scope(self._operation, self._scope)
 
     async def ask(
         self, body: bytes, timeout: float, *, nodes: Collection[str] | None = None
     ) -> tuple[dict[str, T], tuple[str, ...]]:
-        """Authorize the current actor, and query the nodes. See `call_all`."""
+        """Authorize the current actor, and query the nodes. See `Broadcaster.call_all`."""
         self.authorize()
         return await self.collect(body, timeout, nodes=nodes)
 
@@ -72,14 +141,14 @@ class ClusterQuery(Generic[T]):
     ) -> tuple[dict[str, T], tuple[str, ...]]:
         """Like `ask`, but for background work, or if the actor has been authorized already."""
         decode: Decoder[T] = Decoder(self._response_type)
-        calls = self._kernel.calls
+        calls = self._broadcaster.calls
         endpoint = self._endpoint
 
         who = actor.get()
         is_admin_command = who is not None and who.is_command and who.kind != "exempt"
         flags = command_flags()
         identity = None if who is None else who.identity
-        token = "" if identity is None else self._kernel.access.token_of(identity)
+        token = "" if identity is None else self._broadcaster.access.token_of(identity)
 
         async def ask_node(node: GossipMember, deadline: float) -> T:
             if is_admin_command and not node.is_client:
@@ -91,68 +160,11 @@ class ClusterQuery(Generic[T]):
                 response = await calls.attempt(node.node_id, endpoint, body, deadline)
             return decode(response.body)
 
-        return await scatter_gather(self._kernel, ask_node, timeout, nodes)
+        return await self._broadcaster.scatter_gather(ask_node, timeout, nodes)
 
     async def _serve(self, call: IncomingCall) -> bytes | HandlerResponse:
         # Logs matter most during an outage, so a node that has no policy yet doesn't wait for one.
-        if call.flags & COMMAND and self._kernel.access.mode == "enforce":
-            with on_behalf_of(await self._kernel.access_control.authenticate(call)):
+        if call.flags & COMMAND and self._broadcaster.access.mode == "enforce":
+            with on_behalf_of(await self._broadcaster.access_control.authenticate(call)):
                 self.authorize()
         return await self._handler(call)
-
-
-async def call_all(
-    kernel: Kernel,
-    endpoint: str,
-    body: bytes,
-    response_type: Any,
-    timeout: float,
-    *,
-    nodes: Collection[str] | None = None,
-) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Call an endpoint on every node concurrently.
-
-    Args:
-        timeout: Seconds to wait for the responses.
-        nodes: The IDs of the nodes to call, or None to call them all.
-
-    Returns:
-        The responses keyed by node name, and the names of the nodes that failed to respond.
-    """
-    decode: Decoder[Any] = Decoder(response_type)
-
-    async def call(member: GossipMember, deadline: float) -> Any:
-        response = await kernel.calls.attempt(member.node_id, endpoint, body, deadline)
-        return decode(response.body)
-
-    return await scatter_gather(kernel, call, timeout, nodes)
-
-
-async def scatter_gather(
-    kernel: Kernel,
-    call: Callable[[GossipMember, float], Awaitable[T]],
-    timeout: float,
-    nodes: Collection[str] | None = None,
-) -> tuple[dict[str, T], tuple[str, ...]]:
-    """Like `call_all`, but `call` makes each request, given the member and the deadline."""
-    deadline = kernel.runtime.clock.now() + timeout
-    responses: dict[str, T] = {}
-
-    async def call_one(member: GossipMember) -> None:
-        with suppress(MicroosError):  # The node is reported as missing in the result.
-            responses[member.name] = await call(member, deadline)
-
-    # A node that has left isn't expected to respond, so it doesn't count as missing either.
-    listed = listed_members(kernel.members.all())
-    members = [member for member in listed if member.state is not MemberState.LEFT]
-    if nodes is not None:
-        members = [member for member in members if member.node_id in nodes]
-
-    async with trio.open_nursery() as nursery:
-        for member in members:
-            # A dead node is reported as missing, without making the caller wait for it.
-            if member.state is not MemberState.DEAD:
-                nursery.start_soon(call_one, member)
-
-    missing = {member.name for member in members} - responses.keys()
-    return responses, tuple(sorted(missing))

@@ -28,13 +28,15 @@ import msgspec
 from microos._base import limits
 from microos._base.alarm import TimerAlarm
 from microos._base.callbacks import do_nothing
+from microos._base.clock import Clock
 from microos._base.exceptions import copy_error
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import current_front_end, in_caller
 from microos._kernel.execution.scheduler import Cancellable, TaskScheduler, Waiter
-from microos._kernel.kernel import Kernel
 from microos._kernel.statistics import QueueStatistics
+from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.transport import NodeTransport
 from microos._kernel.write_shedding import SendWindow, rejection_deadline
 from microos.errors import (
     MicroosError,
@@ -106,10 +108,17 @@ class BatchWriter(Generic[T, R]):
     """
 
     def __init__(
-        self, kernel: Kernel, name: str, commit: CommitBatch[T, R], *, linger: float = 0.0
+        self,
+        clock: Clock,
+        transport: NodeTransport,
+        telemetry: NodeTelemetry,
+        name: str,
+        commit: CommitBatch[T, R],
+        *,
+        linger: float = 0.0,
     ) -> None:
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
+        self._transport = transport
+        self._clock = clock
         self._name = name
         self._commit = commit
         self._linger = linger
@@ -118,7 +127,7 @@ class BatchWriter(Generic[T, R]):
         self._queues: dict[object, _RequestQueue[T, R]] = {}
         """The busy queues, by event loop and session. Only its own loop uses a queue."""
         self._timeouts = 0
-        kernel.telemetry.add_queues(self._statistics)
+        telemetry.add_queues(self._statistics)
 
     @in_caller
     async def submit(
@@ -133,7 +142,6 @@ class BatchWriter(Generic[T, R]):
         Args:
             encoded: The items as they appear in the command, which determines the size of a batch.
         """
-        kernel = self._kernel
         now = self._clock.now()
         deadline = now + timeout
         request: _BatchedRequest[T, R] = _BatchedRequest(
@@ -152,7 +160,7 @@ class BatchWriter(Generic[T, R]):
             else:
                 # Join a queue, which needs an event loop. An async caller uses its own loop, and a
                 # thread's request moves to the node's.
-                await kernel.paths.run(self._submit_on, target, request, needs_loop=True)
+                await self._transport.paths.run(self._submit_on, target, request, needs_loop=True)
         finally:
             self._requests.pop(request, None)
 
@@ -170,7 +178,7 @@ class BatchWriter(Generic[T, R]):
     ) -> None:
         """Commit a request from within an event loop, and set its outcome."""
         # Without a data path, this is the node's own event loop.
-        calls = self._kernel.calls if path is None else path.calls
+        calls = self._transport.calls if path is None else path.calls
         scheduler = cast(TaskScheduler, calls.scheduler)
         key = scheduler, target.session
 

@@ -35,7 +35,7 @@ downtime is known. Here writes go on, and the downtime only ages the records tha
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import TYPE_CHECKING, Annotated, Protocol
+from typing import Annotated, Protocol
 
 import msgspec
 import trio
@@ -44,12 +44,12 @@ from microos._base.backoff import Backoff
 from microos._base.clock import next_second
 from microos._base.codec import encode
 from microos._base.telemetry.span_recorder import INTERNAL
+from microos._kernel.consensus.log import ReplicatedLog
+from microos._kernel.consensus.parts import GroupParts
+from microos._kernel.consensus.wall_clocks import VoterWallClocks
 from microos.errors import MicroosError
 from microos.raft.diagnostics import LeaderChanged
 from microos.raft.entry import CommandStamp
-
-if TYPE_CHECKING:
-    from microos._kernel.kernel import Kernel
 
 TIME_MAX = float(1 << 36)
 
@@ -194,12 +194,16 @@ class RetentionTimer:
 
     def __init__(
         self,
-        kernel: "Kernel",
+        parts: GroupParts,
+        log: ReplicatedLog,
+        wall_clocks: VoterWallClocks,
         state_machine: ExpiringStateMachine,
         command: Callable[[ClockReading], msgspec.Struct],
     ) -> None:
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
+        self._telemetry = parts.telemetry
+        self._log = log
+        self._wall_clocks = wall_clocks
+        self._clock = parts.local.runtime.clock
         self._state_machine = state_machine
         self._command = command
         self._offset = -inf
@@ -217,9 +221,8 @@ class RetentionTimer:
         self._waiting_reads = trio.lowlevel.ParkingLot()
         self._reads_wait_until: float | None = None
 
-        kernel.telemetry.subscribe(LeaderChanged, self._on_leader_changed)
-        kernel.tasks.on_start(self._run)
-        kernel.shutdown.on_leave(self._commit_last_reading)
+        parts.telemetry.subscribe(LeaderChanged, self._on_leader_changed)
+        parts.tasks.on_start(self._run)
 
     def applied(self) -> None:
         """Take note that a command or a snapshot has changed the state machine."""
@@ -237,12 +240,12 @@ class RetentionTimer:
             self._offset = self._offset_max = -inf
             # Replaying our own log proves nothing about the time, and neither does seeing a leader
             # that crashes before it has measured the downtime.
-            self._has_followed |= self.is_up_to_date and self._kernel.log.has_leader
+            self._has_followed |= self.is_up_to_date and self._log.has_leader
         self._offset = max(self._offset, clock.elapsed - self._clock.now())
 
         # A command that was committed just before all processes were suspended reaches us a month
         # later. We only know that it is newer than our last proof of being up to date.
-        group = self._kernel.log.group
+        group = self._log.group
         confirmed_at = -inf if group is None else group.freshness.confirmed_at
         offset_max = self._offset if confirmed_at == -inf else clock.elapsed - confirmed_at
         self._offset_max = max(self._offset_max, offset_max)
@@ -259,7 +262,7 @@ class RetentionTimer:
         If the leader can't commit it, the reads go on without it after `WAIT_MAX`.
         """
         now = self._clock.now()
-        if self._due_at() > now or not self._kernel.log.has_leader:
+        if self._due_at() > now or not self._log.has_leader:
             return
         if self._reads_wait_until is None:
             self._reads_wait_until = now + WAIT_MAX
@@ -271,7 +274,7 @@ class RetentionTimer:
         self._wake_if_sooner()
 
     def _current_term(self) -> _EpochTerm:
-        group = self._kernel.log.member_group
+        group = self._log.member_group
         return (0, 0) if group is None else (group.state_machines.epoch, group.consensus.raft.term)
 
     def _due_at(self) -> float:
@@ -286,7 +289,7 @@ class RetentionTimer:
 
     def _wake_at(self) -> float:
         """Return when to commit a reading or, if that is in the future, when to ask again."""
-        due_at = self._due_at() if self._kernel.log.leads() else inf
+        due_at = self._due_at() if self._log.leads() else inf
         clock = self._state_machine.clock
         if clock is None or due_at == inf:
             return due_at
@@ -331,15 +334,15 @@ class RetentionTimer:
         When an operator corrects one clock after another, ours may be the first. The majority's
         time then steps later, and nothing on our own clock would tell us.
         """
-        if self._kernel.log.leads() and abs(self._skew) + self._doubt >= WALL_STEP_MIN:
+        if self._log.leads() and abs(self._skew) + self._doubt >= WALL_STEP_MIN:
             with suppress(MicroosError):
-                self._skew, self._doubt = await self._kernel.wall_clocks.compare()
+                self._skew, self._doubt = await self._wall_clocks.compare()
 
     async def _commit_reading(self, patience: int = 1) -> None:
         term = self._current_term()
         if self._must_compare_clocks():
             self._compared_in = None
-            self._skew, self._doubt = await self._kernel.wall_clocks.compare(patience)
+            self._skew, self._doubt = await self._wall_clocks.compare(patience)
         now = self._clock.now()
         wall = self._clock.wall() + self._skew
         clock = self._state_machine.clock
@@ -351,12 +354,13 @@ class RetentionTimer:
         command = self._command(
             ClockReading(term, clamp_time(wall), estimate, clamp_time(self._doubt))
         )
-        with self._kernel.telemetry.recorder.span(INTERNAL, "retention"):
+        with self._telemetry.recorder.span(INTERNAL, "retention"):
             number = self._state_machine.number
-            await self._kernel.log.submit(number, encode(command), timeout=COMMIT_TIMEOUT)
+            await self._log.submit(number, encode(command), timeout=COMMIT_TIMEOUT)
         self._compared_in = term
 
-    async def _commit_last_reading(self) -> None:
+    async def commit_last_reading(self) -> None:
+        """Record the time before this node leaves, if a reading is due."""
         if self._wake_at() <= self._clock.now():
             # A node must be able to stop without a quorum.
             with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + WAIT_MAX):

@@ -21,7 +21,6 @@ from microos._base.clock import next_second
 from microos._base.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.retention import RetentionTimer
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import advert_of
 from microos.errors import MicroosError, UnavailableError
@@ -138,7 +137,7 @@ class EventLog:
         self._has_old_entries = False
         """Whether the Raft log's files may still hold expired events."""
         self._may_erase_at = self._clock.now()
-        self._timer = RetentionTimer(kernel, self.state_machine, ExpireEvents)
+        self._timer = kernel.add_retention_timer(self.state_machine, ExpireEvents)
 
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)

@@ -36,7 +36,14 @@ class EventPublisher:
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
-        self._batches = BatchWriter(kernel, "event.publish", self._commit, linger=LINGER)
+        self._batches = BatchWriter(
+            kernel.runtime.clock,
+            kernel.transport,
+            kernel.telemetry,
+            "event.publish",
+            self._commit,
+            linger=LINGER,
+        )
 
     @in_caller
     async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:

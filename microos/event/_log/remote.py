@@ -65,7 +65,9 @@ class RemoteLog:
             # Start with the member that streams its state to this node, because that member is
             # guaranteed to store every event that this node has published or read. A new asker does
             # so even if that member has failed an earlier request.
-            asker = MemberAsker(self._kernel, READ, is_final=_is_final, delays=RETRY_DELAYS)
+            asker = MemberAsker(
+                self._kernel.any_member, READ, is_final=_is_final, delays=RETRY_DELAYS
+            )
             try:
                 page = await asker.ask(partial(self._attempt, request), deadline)
             except NoQuorumError as error:

@@ -204,7 +204,7 @@ class DurableStore:
         # Each query is both ends of a request: this node sends it to a member, and serves it with
         # the given handler if it has a log replica itself.
         self._read_query = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.kv.durable",
             _decode_request,
             _decode_response,
@@ -212,7 +212,7 @@ class DurableStore:
             prepare=self._prepare_read,
         )
         self._turn_query = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.kv.turn",
             _decode_turn,
             _decode_entry,
@@ -222,7 +222,7 @@ class DurableStore:
             wait=TURN_WAIT,
         )
         self._poll_query = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.kv.changes",
             _decode_poll,
             _decode_changes,

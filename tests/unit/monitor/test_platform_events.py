@@ -8,7 +8,6 @@ import pytest
 
 import microos
 from microos._base.codec import encode
-from microos._kernel.consensus.ask_member.failover import ask_member
 from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.monitor._own_events import REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service
@@ -105,7 +104,7 @@ def test_a_batch_that_a_client_sends_twice_is_stored_once_under_its_name() -> No
         body = encode([OwnEvent("breaker.opened", 99, CHARGE.name)])
         for _ in range(2):
             await cluster.sleep(1.0)
-            await ask_member(cluster[1]._kernel, REPORT, body, 1.0)
+            await cluster[1]._kernel.any_member.ask(REPORT, body, 1.0)
 
         [event] = await cluster[0].events.search("microos.breaker.opened")
         assert event.origin == cluster[1].name

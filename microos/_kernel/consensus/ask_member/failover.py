@@ -12,10 +12,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import TypeVar
 
+import msgspec
+
 from microos._base.backoff import Backoff
 from microos._base.types import NodeId
+from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.ask_member.chooser import MemberChooser
-from microos._kernel.kernel import Kernel
+from microos._kernel.consensus.log import ReplicatedLog
+from microos._kernel.local_node import LocalNode
+from microos._kernel.membership.directory import MemberDirectory
 from microos.errors import (
     MicroosError,
     NoQuorumError,
@@ -35,7 +40,7 @@ FAILED_MEMBER_BACKOFF = 10.0
 """Seconds for which a member is avoided after a failure."""
 
 BEST_EFFORT_MEMBERS = 3
-"""The number of members that `ask_member` tries."""
+"""The number of members that `AnyMember.ask` tries."""
 
 
 def is_verdict(error: MicroosError) -> bool:
@@ -46,6 +51,50 @@ def is_verdict(error: MicroosError) -> bool:
 def never_final(error: MicroosError) -> bool:
     """Return False, so that a request is offered to the next member after any error."""
     return False
+
+
+class AnyMember(msgspec.Struct, frozen=True):
+    """The way to whichever member responds, for a node in any role."""
+
+    local: LocalNode
+    calls: CallDriver
+    members: MemberDirectory
+    log: ReplicatedLog
+    explain: Callable[[], str]
+    """Returns why this node can't serve requests, for error messages."""
+
+    async def ask(
+        self,
+        endpoint: str,
+        body: bytes,
+        timeout: float,
+        *,
+        attempt_timeout: float = inf,
+        prefer: Sequence[NodeId] = (),
+        is_final: Callable[[MicroosError], bool] = is_verdict,
+    ) -> bytes:
+        """Offer an idempotent request to a few members in turn, and return the first response.
+
+        This never waits for the cluster to form or recover, because telemetry matters most during
+        an outage and must not delay a shutdown. `MemberAsker` has the other arguments and errors.
+
+        Args:
+            timeout: Seconds for all attempts.
+            attempt_timeout: Seconds after which a silent member is given up for the next one.
+        """
+
+        async def attempt(member: NodeId, until: float) -> bytes:
+            reply = await self.calls.attempt(member, endpoint, body, until)
+            return reply.body
+
+        asker = MemberAsker(
+            self,
+            endpoint,
+            is_final=is_final,
+            timeouts=Backoff(attempt_timeout, attempt_timeout),  # The timeout never grows.
+            members_max=BEST_EFFORT_MEMBERS,
+        )
+        return await asker.ask(attempt, self.local.runtime.clock.now() + timeout, prefer=prefer)
 
 
 class MemberAsker:
@@ -65,7 +114,7 @@ class MemberAsker:
 
     def __init__(
         self,
-        kernel: Kernel,
+        any_member: AnyMember,
         endpoint: str,
         *,
         is_final: Callable[[MicroosError], bool] = is_verdict,
@@ -75,8 +124,11 @@ class MemberAsker:
         waits_for_join: bool = False,
         members_max: int | None = None,
     ) -> None:
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
+        self._node_id = any_member.local.node_id
+        self._members = any_member.members
+        self._log = any_member.log
+        self._explain = any_member.explain
+        self._clock = any_member.local.runtime.clock
         self._endpoint = endpoint
         self._is_final = is_final
         self._timeouts = timeouts
@@ -86,7 +138,7 @@ class MemberAsker:
         self._members_max = members_max
         # The chooser outlives each request, so later ones also avoid a member that has failed.
         self._chooser = MemberChooser(
-            self._clock, kernel.runtime.random("ask_member"), FAILED_MEMBER_BACKOFF
+            self._clock, any_member.local.runtime.random("ask_member"), FAILED_MEMBER_BACKOFF
         )
 
     async def ask(
@@ -112,9 +164,9 @@ class MemberAsker:
 
         while True:
             if self._waits_for_join:
-                await self._kernel.log.wait_joined(deadline)
+                await self._log.wait_joined(deadline)
             member = self._choose(prefer, excluded)
-            timeout = self._timeouts.delay(timeout_count) * self._kernel.members.patience.factor
+            timeout = self._timeouts.delay(timeout_count) * self._members.patience.factor
             attempt_deadline = min(deadline, self._clock.now() + self._long_poll_wait + timeout)
 
             try:
@@ -144,14 +196,13 @@ class MemberAsker:
         self._chooser.forget_failures()
 
     def _choose(self, prefer: Sequence[NodeId], excluded: set[NodeId]) -> NodeId | None:
-        kernel = self._kernel
-        this_node = [] if kernel.log.member_group is None else [kernel.node_id]
-        for member in (*prefer, *this_node, kernel.log.followed):
+        this_node = [] if self._log.member_group is None else [self._node_id]
+        for member in (*prefer, *this_node, self._log.followed):
             if member is None or member in excluded:
                 continue
             if not self._chooser.is_avoided(member):
                 return member
-        members = kernel.members.with_log() + this_node
+        members = self._members.with_log() + this_node
         return self._chooser.choose([each for each in members if each not in excluded])
 
     def _has_tried_enough(self, prefer: Sequence[NodeId], excluded: set[NodeId]) -> bool:
@@ -161,41 +212,7 @@ class MemberAsker:
 
     def _no_member_error(self, last: MicroosError) -> NoQuorumError:
         message = f"no member could serve {self._endpoint} in time: {last}"
-        reason = self._kernel.readiness.reason()
+        reason = self._explain()
         if reason and reason not in message:
             message += f"; {reason}"
         return NoQuorumError(message)
-
-
-async def ask_member(
-    kernel: Kernel,
-    endpoint: str,
-    body: bytes,
-    timeout: float,
-    *,
-    attempt_timeout: float = inf,
-    prefer: Sequence[NodeId] = (),
-    is_final: Callable[[MicroosError], bool] = is_verdict,
-) -> bytes:
-    """Offer an idempotent request to a few members in turn, and return the first response.
-
-    This never waits for the cluster to form or recover, because telemetry matters most during an
-    outage and must not delay a shutdown. See `MemberAsker` for the other arguments and the errors.
-
-    Args:
-        timeout: Seconds for all attempts.
-        attempt_timeout: Seconds after which a silent member is given up for the next one.
-    """
-
-    async def attempt(member: NodeId, until: float) -> bytes:
-        reply = await kernel.calls.attempt(member, endpoint, body, until)
-        return reply.body
-
-    asker = MemberAsker(
-        kernel,
-        endpoint,
-        is_final=is_final,
-        timeouts=Backoff(attempt_timeout, attempt_timeout),  # The timeout never grows.
-        members_max=BEST_EFFORT_MEMBERS,
-    )
-    return await asker.ask(attempt, kernel.runtime.clock.now() + timeout, prefer=prefer)

@@ -24,8 +24,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.consensus.ask_member.failover import MemberAsker, never_final
-from microos._kernel.kernel import Kernel
+from microos._kernel.consensus.ask_member.failover import AnyMember, MemberAsker, never_final
 from microos.errors import MicroosError
 from microos.rpc.messages import LONG_POLL
 
@@ -57,7 +56,7 @@ class MemberQuery(Generic[Q, R]):
 
     def __init__(
         self,
-        kernel: Kernel,
+        any_member: AnyMember,
         endpoint: str,
         decode_request: Decoder[Q],
         decode_response: Decoder[R],
@@ -68,9 +67,9 @@ class MemberQuery(Generic[Q, R]):
         wait: float = 0.0,
         is_final: Callable[[MicroosError], bool] = never_final,
     ) -> None:
-        self._kernel = kernel
+        self._any_member = any_member
         self._asker = MemberAsker(
-            kernel,
+            any_member,
             endpoint,
             is_final=is_final,
             timeouts=MEMBER_TIMEOUTS,
@@ -86,9 +85,9 @@ class MemberQuery(Generic[Q, R]):
         self._wait = wait
 
         # A client never holds the state, so it only asks. Any other node may have to respond.
-        if not kernel.settings.client:
+        if not any_member.local.settings.client:
             # A draining member may be the only one, as when a single machine's agent is replaced.
-            kernel.calls.serve(endpoint, self._serve, while_draining=True)
+            any_member.calls.serve(endpoint, self._serve, while_draining=True)
 
     async def query(self, request: Q, deadline: float, *, prefer: NodeId | None = None) -> R:
         """Run the query locally if possible, and otherwise on the first member that responds.
@@ -108,13 +107,13 @@ class MemberQuery(Generic[Q, R]):
         self._asker.forget_failures()
 
     async def _attempt(self, request: Q, member: NodeId, until: float) -> R:
-        sent_at = self._kernel.runtime.clock.now()
-        if member == self._kernel.node_id:
+        sent_at = self._any_member.local.runtime.clock.now()
+        if member == self._any_member.local.node_id:
             response = await self._confirm_and_respond(request, until)
         else:
-            response = await self.ask_once(self._kernel.calls, request, member, until)
+            response = await self.ask_once(self._any_member.calls, request, member, until)
         if not self._wait:
-            self._kernel.members.patience.record_response(sent_at)
+            self._any_member.members.patience.record_response(sent_at)
         return response
 
     async def ask_once(self, calls: CallDriver, request: Q, member: NodeId, until: float) -> R:
@@ -128,7 +127,7 @@ class MemberQuery(Generic[Q, R]):
         return encode(await self._confirm_and_respond(request, call.deadline))
 
     async def _confirm_and_respond(self, request: Q, deadline: float) -> R:
-        log = self._kernel.log
+        log = self._any_member.log
         if log.is_stale or not log.is_local or not self._tolerates_lag(request):
             await log.member_barrier(deadline)
         if self._prepare is not None:

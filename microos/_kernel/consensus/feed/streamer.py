@@ -62,7 +62,6 @@ from microos._kernel.consensus.member.group import MemberGroup
 from microos._kernel.consensus.member.requests import PendingCommands
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.sessions.batch import BatchOutcome
-from microos._kernel.formation.join import ClusterFinder
 from microos.errors import (
     MicroosError,
     OverloadedError,
@@ -161,7 +160,7 @@ class StateStreamer:
         self,
         parts: GroupParts,
         log: ReplicatedLog,
-        finder: ClusterFinder,
+        in_later_epoch: Callable[[InitialCluster], list[NodeId]],
         has_state: Callable[[], bool],
     ) -> None:
         self._has_state = has_state
@@ -169,7 +168,7 @@ class StateStreamer:
         self._clock = parts.local.runtime.clock
         self._failover_timeout = parts.transport.links.timeouts.failover
         self._log = log
-        self._finder = finder
+        self._in_later_epoch = in_later_epoch
         self._members_only = parts.state_machines.members_only
 
         self._streams = CancelScopes()
@@ -398,7 +397,7 @@ class StateStreamer:
         # The voters of an epoch that has just ended still form a majority for a moment, so the
         # barrier doesn't rule out that the follower is the one with the newer history.
         ours = InitialCluster(cluster, state_machines.epoch)
-        if follower.epoch > state_machines.epoch and self._finder.in_later_epoch(ours):
+        if follower.epoch > state_machines.epoch and self._in_later_epoch(ours):
             raise UnavailableError("this member has yet to join the client's cluster epoch")
         forked_at = first_replaced(state_machines.leader_periods, follower.leader_period)
         return FeedHistoryReplaced(cluster, state_machines.epoch, forked_at)

@@ -91,7 +91,9 @@ class MemberRole(RaftRole):
         self._epochs = epochs
 
         # Clients and observers follow this node until it begins to shut down.
-        self._streamer = StateStreamer(parts, log, finder, readiness.has_state.is_set)
+        self._streamer = StateStreamer(
+            parts, log, finder.in_later_epoch, readiness.has_state.is_set
+        )
         shutdown.on_stop(lambda deadline: self._streamer.end())
 
         self._calls.serve(SUBMIT, self._submit_for_another, while_draining=True)

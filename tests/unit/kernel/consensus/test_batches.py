@@ -30,14 +30,13 @@ async def open_writer(
     commit: CommitBatch[str, str], *, linger: float = 0.0
 ) -> AsyncIterator[BatchWriter[str, str]]:
     scheduler = TrioScheduler(SystemClock())
-    kernel: Any = SimpleNamespace(
-        runtime=SimpleNamespace(clock=SystemClock()),
+    transport: Any = SimpleNamespace(
         paths=SimpleNamespace(run=lambda submit, *arguments, needs_loop: submit(None, *arguments)),
         calls=SimpleNamespace(scheduler=scheduler),
-        telemetry=SimpleNamespace(add_queues=lambda queues: None),
     )
+    telemetry: Any = SimpleNamespace(add_queues=lambda queues: None)
     async with trio.open_nursery() as scheduler.nursery:
-        yield BatchWriter(kernel, "test", commit, linger=linger)
+        yield BatchWriter(SystemClock(), transport, telemetry, "test", commit, linger=linger)
 
 
 async def submit_all(requests: list[Request]) -> tuple[list[object], list[Command]]:

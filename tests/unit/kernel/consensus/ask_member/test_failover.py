@@ -15,8 +15,8 @@ from microos._base.types import NodeId
 from microos._kernel.consensus.ask_member.failover import (
     BEST_EFFORT_MEMBERS,
     FAILED_MEMBER_BACKOFF,
+    AnyMember,
     MemberAsker,
-    ask_member,
 )
 from microos.errors import (
     MicroosError,
@@ -38,13 +38,15 @@ class Members:
         self.clock = SystemClock()
         self._errors = list(errors)
         followed = FOLLOWED if FOLLOWED in members else None
-        self.kernel: Any = SimpleNamespace(
-            runtime=SimpleNamespace(clock=self.clock, random=Random),
+        parts: dict[str, Any] = dict(
+            local=SimpleNamespace(
+                node_id="", runtime=SimpleNamespace(clock=self.clock, random=Random)
+            ),
             log=SimpleNamespace(member_group=None, followed=followed),
             members=SimpleNamespace(with_log=lambda: members, patience=SimpleNamespace(factor=1.0)),
-            readiness=SimpleNamespace(reason=lambda: ""),
             calls=SimpleNamespace(attempt=self._call),
         )
+        self.any_member = AnyMember(**parts, explain=lambda: "")
 
     async def attempt(self, member: NodeId, until: float) -> NodeId:
         self.asked.append(member)
@@ -57,7 +59,7 @@ class Members:
         return SimpleNamespace(body=body)
 
     async def ask(self) -> NodeId:
-        asker = MemberAsker(self.kernel, "test")
+        asker = MemberAsker(self.any_member, "test")
         return await asker.ask(self.attempt, self.clock.now() + 1.0)
 
 
@@ -65,7 +67,7 @@ async def test_the_followed_member_is_asked_unless_it_has_failed_recently(
     autojump_clock: MockClock,
 ) -> None:
     members = Members(UnavailableError())
-    asker = MemberAsker(members.kernel, "test")
+    asker = MemberAsker(members.any_member, "test")
 
     assert await asker.ask(members.attempt, inf) != FOLLOWED
     assert members.asked[0] == FOLLOWED
@@ -99,7 +101,7 @@ async def test_a_slow_response_gets_more_time_with_each_attempt(autojump_clock: 
         await members.clock.sleep_until(until)
         raise UncertainError
 
-    asker = MemberAsker(members.kernel, "test", timeouts=Backoff(1.0, inf), wait=10.0)
+    asker = MemberAsker(members.any_member, "test", timeouts=Backoff(1.0, inf), wait=10.0)
     with pytest.raises(NoQuorumError):
         await asker.ask(stay_silent, members.clock.now() + 40.0)
 
@@ -113,6 +115,6 @@ async def test_a_best_effort_request_tries_a_few_members_once_each(
     members = Members(*[UnavailableError()] * 100, members=MEMBERS[:count])
 
     with pytest.raises(NoQuorumError):
-        await ask_member(members.kernel, "test", b"", 60.0)
+        await members.any_member.ask("test", b"", 60.0)
 
     assert len(members.asked) == len(set(members.asked)) == min(count, BEST_EFFORT_MEMBERS)
