@@ -21,7 +21,7 @@ from microos._base.telemetry.metric_registry import MetricFamily
 from microos._base.telemetry.span_recorder import OpenSpan
 from microos._base.types import FencingToken, Version
 from microos._base.values.times import Duration, Instant
-from microos._kernel.statistics import NodeStatistics
+from microos._kernel.observability.statistics import NodeStatistics
 from microos.auth._accounts import Account
 from microos.auth._issuer import Token
 from microos.config._config import ConfigItem, ConfigVersion

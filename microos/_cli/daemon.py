@@ -39,7 +39,7 @@ from microos.settings import Settings
 from microos.settings._presets import PRESETS
 
 if TYPE_CHECKING:
-    from microos._kernel.statistics import QueueStatistics
+    from microos._kernel.observability.statistics import QueueStatistics
     from microos._node.node import Node
     from microos.http._server import HttpServer
     from microos.service._service import Service
@@ -395,7 +395,7 @@ def _run(
 
 def _describe_queue(output: LogOutput) -> QueueStatistics:
     """Describe an output's queue of log lines, for the node's statistics."""
-    from microos._kernel.statistics import QueueStatistics
+    from microos._kernel.observability.statistics import QueueStatistics
 
     sender = output.sender
     return QueueStatistics("log", sender.queued, sender.capacity, "drop_newest", sender.dropped)

@@ -29,8 +29,7 @@ from microos._base.security.access import Authorizer
 from microos._base.security.console_logins import ConsoleLogins
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
-from microos._kernel.access_control import AccessControl
-from microos._kernel.backpressure import Backpressure
+from microos._kernel.calls.access_control import AccessControl
 from microos._kernel.calls.broadcast import Broadcaster
 from microos._kernel.consensus.ask_member.failover import AnyMember
 from microos._kernel.consensus.current_group import CurrentGroup
@@ -38,24 +37,21 @@ from microos._kernel.consensus.feed.last_known import is_copy
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.quorum_check import QuorumCheck
+from microos._kernel.consensus.reencryption import Reencryption
 from microos._kernel.consensus.retention import ClockReading, ExpiringStateMachine, RetentionTimer
-from microos._kernel.consensus.role import RaftRole
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.consensus.wall_clocks import VoterWallClocks
-from microos._kernel.denials import DenialLog
-from microos._kernel.engines import EngineMonitor
 from microos._kernel.formation.epochs import EpochMonitor
 from microos._kernel.formation.join import ClusterFinder
-from microos._kernel.free_memory import keep_releasing_free_memory
-from microos._kernel.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
-from microos._kernel.local_node import LocalNode
-from microos._kernel.membership.ring import RingOwnership
+from microos._kernel.formation.readiness import NodeReadiness
+from microos._kernel.local.free_memory import keep_releasing_free_memory
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
+from microos._kernel.membership.starvation import StarvationDetector
 from microos._kernel.net.diagnostics import LinkLost
-from microos._kernel.readiness import NodeReadiness
-from microos._kernel.reencryption import Reencryption
-from microos._kernel.shutdown.sequence import ShutdownSequence
-from microos._kernel.starvation import StarvationDetector
-from microos._kernel.statistics import (
+from microos._kernel.observability.denials import DenialLog
+from microos._kernel.observability.engines import EngineMonitor
+from microos._kernel.observability.statistics import (
     NodeStatistics,
     QueueStatistics,
     RaftStatus,
@@ -63,9 +59,13 @@ from microos._kernel.statistics import (
     names_of,
     voters_may_fail,
 )
-from microos._kernel.tasks import NodeTasks
-from microos._kernel.telemetry import NodeTelemetry
-from microos._kernel.transport import NodeTransport
+from microos._kernel.observability.telemetry import NodeTelemetry
+from microos._kernel.ownership.lookup import RingOwnership
+from microos._kernel.roles.raft_role import RaftRole
+from microos._kernel.shutdown.sequence import ShutdownSequence
+from microos._kernel.transport.node_transport import NodeTransport
+from microos._kernel.writes.backpressure import Backpressure
+from microos._kernel.writes.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.diagnostics import BecameLeader
@@ -199,7 +199,7 @@ class Kernel:
     def _create_member_role(self, parts: GroupParts, current: CurrentGroup) -> RaftRole:
         # The code that holds a Raft log takes more than 1 MB, which clients needn't load.
         from microos._kernel.consensus.member.leader_watch import LeaderWatch
-        from microos._kernel.consensus.member.role import MemberRole
+        from microos._kernel.roles.member_role import MemberRole
 
         watch = LeaderWatch(self.local, self.tasks, self.transport.links, self.members, self.log)
         self.telemetry.subscribe(LinkLost, watch.link_lost)

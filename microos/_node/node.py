@@ -44,7 +44,7 @@ from microos._kernel.execution.portal.front_ends import (
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.execution.portal.threads import BlockingFrontEnd
 from microos._kernel.kernel import Kernel
-from microos._kernel.statistics import NodeStatistics, QueueStatistics
+from microos._kernel.observability.statistics import NodeStatistics, QueueStatistics
 from microos._node.features import build_features
 from microos.auth._auth import Auth
 from microos.config._config import Config

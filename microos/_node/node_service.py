@@ -9,7 +9,7 @@ from typing import Any
 
 from microos._base.values import UNTYPED
 from microos._kernel.kernel import Kernel
-from microos._kernel.statistics import NodeStatistics
+from microos._kernel.observability.statistics import NodeStatistics
 from microos.discovery._discovery import Discovery
 from microos.errors import RejectedError
 from microos.service._service import Service

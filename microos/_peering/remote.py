@@ -9,6 +9,7 @@ from http import HTTPStatus
 
 from microos._base import limits
 from microos._base.codec import Decoder, encode
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.http_client import (
     HttpClient,
     HttpConnectError,
@@ -16,7 +17,6 @@ from microos._kernel.net.http_client import (
     HttpRequestError,
     HttpResponse,
 )
-from microos._kernel.runtime import Runtime
 from microos._peering.checks import IN_KAFKA
 from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, PROTOCOL, Catalog, CatalogRequest
 from microos._peering.state_machine import Peering

@@ -16,8 +16,8 @@ import trio
 
 from microos._base.security.access import Identity, TokenRecipient
 from microos._base.security.keyring import DecryptionError, Keyring
-from microos._kernel.diagnostics import ClusterEstablished
 from microos._kernel.kernel import Kernel
+from microos._kernel.observability.diagnostics import ClusterEstablished
 from microos.auth import _tokens as tokens
 from microos.auth._log import AuthLog
 from microos.auth._messages import AddSigningKey, SigningKey, StoredAccount

@@ -20,7 +20,7 @@ from microos._base.urls import redact_url
 from microos._base.values import UNTYPED, Codec
 from microos._kernel.execution.watch import Watch, WatchRegistry
 from microos._kernel.kernel import Kernel
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.config._documents import ClusterDocuments
 from microos.config._layers import (
     ConfigSource,

@@ -17,7 +17,6 @@ from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.combiner import UpdateCombiner
 from microos._kernel.execution.handle import (
     Executor,
     Handle,
@@ -29,6 +28,7 @@ from microos._kernel.execution.handle import (
 )
 from microos._kernel.execution.watch import Watch
 from microos._kernel.kernel import Kernel
+from microos._kernel.writes.combiner import UpdateCombiner
 from microos.config._documents import TIMEOUT
 from microos.config._layers import (
     apply_changes,
@@ -82,7 +82,7 @@ class _ValueSnapshot(msgspec.Struct, frozen=True):
 
 
 class _ValueUpdateTarget(msgspec.Struct, frozen=True):
-    """Adapts a config path to the interface that `_kernel/combiner.py` expects."""
+    """Adapts a config path to the interface that `_kernel/writes/combiner.py` expects."""
 
     _kernel: Kernel
     _resolver: ConfigResolver

@@ -28,7 +28,7 @@ import msgspec
 
 from microos._base.security.access import ADMIN_READ, actor
 from microos._kernel.kernel import Kernel
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.config._config import Config
 from microos.config._value import ConfigValue, update_unchecked
 from microos.db._application import ApplicationFinder

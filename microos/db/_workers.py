@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 import trio
 
 from microos._base.callbacks import do_nothing
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import OverloadedError
 
 R = TypeVar("R")

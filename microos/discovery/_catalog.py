@@ -23,7 +23,7 @@ from microos._kernel.execution.watch import WatchRegistry
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HealthAdvert, health_of
 from microos._kernel.membership.ring_membership import advert_of
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.discovery._instance import Instance, InstanceChange, changes_between
 from microos.discovery._record import EndpointOptions, ServiceRecord, decode_record, is_internal
 from microos.discovery._registration import Registration, RegistrationKey

@@ -12,7 +12,7 @@ from microos._base.arguments import require_bool, require_seconds
 from microos._base.types import NodeId
 from microos._kernel.execution.handle import Handle, any_thread, reusable
 from microos._kernel.kernel import Kernel
-from microos._kernel.membership.ring_ownership import OwnershipStateMachine
+from microos._kernel.ownership.state_machine import OwnershipStateMachine
 from microos.errors import RejectedError
 from microos.gossip.members import MemberState
 from microos.kv._bucket import Bucket, BucketOptions, ConsistencyLevel

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from contextlib import aclosing
 
-from microos._kernel.runtime import Runtime
-from microos._kernel.write_shedding import never_refused
+from microos._kernel.local.runtime import Runtime
+from microos._kernel.writes.write_shedding import never_refused
 from microos.kv._kv import Kv
 
 _Index = list[tuple[str, float]]

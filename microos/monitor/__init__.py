@@ -6,7 +6,7 @@ from microos._base.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos._kernel.membership.health import Health
-    from microos._kernel.statistics import NodeStatistics, QueueStatistics
+    from microos._kernel.observability.statistics import NodeStatistics, QueueStatistics
     from microos.monitor._checks import CheckResult
     from microos.monitor._findings import Finding, FindingLink
     from microos.monitor._inventory import Outage

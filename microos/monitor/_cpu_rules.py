@@ -1,6 +1,6 @@
 """Blames CPU starvation for the timeouts that it causes, instead of the network or the disks.
 
-Each node gossips its own CPU supply (`_kernel/starvation.py`):
+Each node gossips its own CPU supply (`_kernel/membership/starvation.py`):
 
 | Supply | Reported | Explains |
 |---|---|---|

@@ -18,9 +18,9 @@ import trio
 
 from microos._base import limits
 from microos._base.codec import encode
-from microos._kernel.diagnostics import NodeReady
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import Health
+from microos._kernel.observability.diagnostics import NodeReady
 from microos.discovery._record import services_of
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember

@@ -18,10 +18,10 @@ from microos._base.telemetry import process_metrics as process
 from microos._base.version import microos_version
 from microos._kernel.calls.broadcast import ClusterQuery
 from microos._kernel.calls.incoming import IncomingCall
+from microos._kernel.formation.readiness import AWAITING_STATE
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
 from microos._kernel.net.diagnostics import LinkUp
-from microos._kernel.readiness import AWAITING_STATE
 from microos.config._value import DeclaredValues
 from microos.discovery._discovery import Discovery
 from microos.discovery._registration import Registration

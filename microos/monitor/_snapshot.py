@@ -24,7 +24,7 @@ from microos._base.types import NodeId
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import CpuSupply, health_of
 from microos._kernel.membership.ring_membership import RingAdvert, advert_of, may_hold_log
-from microos._kernel.statistics import NodeStatistics
+from microos._kernel.observability.statistics import NodeStatistics
 from microos._peering.peerings import Peerings
 from microos._peering.status import PeeringStatus
 from microos.config._config import Config

@@ -15,7 +15,7 @@ from microos._base.telemetry.durations import FAILED, outcome_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.types import NodeId, RandomSource
-from microos._kernel.readiness import AWAITING_STATE
+from microos._kernel.formation.readiness import AWAITING_STATE
 from microos.discovery._instance import Instance
 from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
 from microos.errors import CircuitOpenError, MicroosError, NoMemberError, RejectedError

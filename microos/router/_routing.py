@@ -14,13 +14,13 @@ from microos._base.telemetry.durations import CallDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.telemetry.trace_context import RemoteParent
 from microos._base.types import NodeId, is_in_region
-from microos._kernel.backpressure import is_background_work
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.outgoing import CallerStreams
 from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.portal.proxy import Adapter, SameLoopAdapter, adapt_middleware
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import advert_of
+from microos._kernel.writes.backpressure import is_background_work
 from microos.discovery._discovery import Discovery, endpoint_options
 from microos.discovery._instance import Instance
 from microos.errors import LimitError

@@ -46,8 +46,8 @@ from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.execution.portal.activity import Activity, current_activity
 from microos._kernel.execution.watch import Watch, WatchRegistry
 from microos._kernel.kernel import Kernel
+from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.shutdown.leases import ShutdownPhase
-from microos._kernel.statistics import QueueStatistics
 from microos.errors import (
     LeaseLostError,
     LimitError,

@@ -34,7 +34,7 @@ from microos._kernel.calls.outgoing import Outcome
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import MicroosError, UnavailableError
 from microos.gossip.members import MemberState
 from microos.kv._buckets import Buckets

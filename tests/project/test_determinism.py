@@ -28,7 +28,7 @@ EXEMPT = {
     "_kernel/storage/system.py": ("*", "real files and the writing thread"),
     "_kernel/storage/lmdb_tables.py": ("*", "real files"),
     "_kernel/workers/siblings.py": ("*", "real processes and file locks"),
-    "_kernel/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
+    "_kernel/local/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
     "settings/_settings.py": ("load", "reads files and the environment, once, before a node opens"),
     "_kernel/execution/current_node.py": (
         "nodes lazy_substitutes deferred_node",
@@ -72,7 +72,7 @@ EXEMPT = {
     "blocking.py": ("*", "threaded applications"),
     "event/_log/loss_report.py": ("*", "formats given times"),
     "event/_kafka/": ("*", "clients of real servers"),
-    "_kernel/engines.py": ("_ping", "pings real servers in threads"),
+    "_kernel/observability/engines.py": ("_ping", "pings real servers in threads"),
     "kv/_engines/client.py": ("*", "clients of real servers"),
     "kv/_engines/redis.py": ("*", "clients of real servers"),
     "kv/_engines/redis_connections.py": ("*", "clients of real servers"),

@@ -18,7 +18,7 @@ from microos._base.codec import encode
 from microos._base.security.access import AuditContext
 from microos._base.security.policy import Rule
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
-from microos._kernel.membership.ring_ownership import OwnershipStateMachine
+from microos._kernel.ownership.state_machine import OwnershipStateMachine
 from microos.auth import _messages as auth
 from microos.auth._state_machine import AuthStateMachine
 from microos.config._messages import DeleteDocument, PatchDocument, PutDocument

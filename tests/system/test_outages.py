@@ -424,7 +424,7 @@ def test_an_outage_or_a_failover_is_never_a_rejection(
 ) -> None:
     caplog.set_level("INFO")
     monkeypatch.setattr("microos.db._service.CHECK_INTERVAL", 0.2)
-    monkeypatch.setattr("microos._kernel.engines.PING_INTERVAL", 0.2)
+    monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 0.2)
     with contextmanager(SETUPS[name])(name, request) as (url, faults), opened(url) as store:
         # Creating a table or a topic takes longer than `TIMEOUT`, and may need several attempts.
         processes.persistently(
@@ -542,7 +542,7 @@ def test_a_memcached_with_too_many_connections_does_not_reject_a_scan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # A ping that closes its connection could make room for the scan.
-    monkeypatch.setattr("microos._kernel.engines.PING_INTERVAL", 100 * PATIENCE)
+    monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 100 * PATIENCE)
     with running_cache("memcached", "-c", "64", "-t", "1") as server, opened(server.url) as store:
         with ExitStack() as stack:
             for _ in range(64):

@@ -75,7 +75,7 @@ def test_members_and_clients_do_their_other_work_while_every_engine_is_down(addr
 def test_the_first_operation_after_an_outage_checks_the_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("microos._kernel.engines.PING_INTERVAL", 100 * PATIENCE)
+    monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 100 * PATIENCE)
     address = ("127.0.0.1", free_port())
     with running_cache("redis", address=address) as server:
         settings = SETTINGS.replace(kv={"backend": server.url})

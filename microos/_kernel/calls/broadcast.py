@@ -19,7 +19,7 @@ import trio
 from microos._base.clock import Clock
 from microos._base.codec import Decoder
 from microos._base.security.access import Authorizer, actor, on_behalf_of
-from microos._kernel.access_control import AccessControl
+from microos._kernel.calls.access_control import AccessControl
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import Handler, IncomingCall
 from microos._kernel.calls.outgoing import command_flags

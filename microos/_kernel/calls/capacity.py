@@ -8,7 +8,7 @@ from collections.abc import Callable
 from microos._base.callbacks import do_nothing
 from microos._base.clock import Clock
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import OverloadedError
 
 

@@ -30,11 +30,11 @@ from microos._kernel.calls.store_channel import STORE
 from microos._kernel.calls.store_connection import RequestCallback, RequestOutcome
 from microos._kernel.calls.stream_bridge import StreamBridge
 from microos._kernel.execution.scheduler import Scheduler, TrioScheduler
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
 from microos._kernel.net.data_connection import DataConnection
 from microos._kernel.net.links import LinkManager
 from microos._kernel.net.wire import Channel
-from microos._kernel.tasks import NodeTasks
 from microos.errors import MicroosError, NoQuorumError, UncertainError
 from microos.ring.core import RingRequestFailed, SendRingRequest
 from microos.rpc.messages import INTERNAL_PREFIX, ResponseFrame

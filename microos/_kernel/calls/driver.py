@@ -51,7 +51,7 @@ from microos._kernel.execution.handle import call_depth
 from microos._kernel.execution.scheduler import Scheduler, TrioScheduler
 from microos._kernel.net.data_connection import DataConnection
 from microos._kernel.net.wire import Channel
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import (
     MicroosError,
     RejectedError,

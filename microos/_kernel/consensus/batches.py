@@ -34,10 +34,10 @@ from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import current_front_end, in_caller
 from microos._kernel.execution.scheduler import Cancellable, TaskScheduler, Waiter
-from microos._kernel.statistics import QueueStatistics
-from microos._kernel.telemetry import NodeTelemetry
-from microos._kernel.transport import NodeTransport
-from microos._kernel.write_shedding import SendWindow, rejection_deadline
+from microos._kernel.observability.statistics import QueueStatistics
+from microos._kernel.observability.telemetry import NodeTelemetry
+from microos._kernel.transport.node_transport import NodeTransport
+from microos._kernel.writes.write_shedding import SendWindow, rejection_deadline
 from microos.errors import (
     MicroosError,
     NoQuorumError,

@@ -25,11 +25,11 @@ from microos._kernel.consensus.sessions.session import HISTORY_REPLACED, NodeSes
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.handle import in_caller, in_node
-from microos._kernel.large_writes import LargeWriteQueue
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
-from microos._kernel.statistics import names_of
-from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.observability.statistics import names_of
+from microos._kernel.observability.telemetry import NodeTelemetry
+from microos._kernel.writes.large_writes import LargeWriteQueue
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UnavailableError
 from microos.raft.entry import Configuration
 from microos.raft.quorum import failure_tolerance

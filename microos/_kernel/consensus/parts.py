@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 
 from microos._kernel.consensus.state_machines import StateMachineRegistry
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
 from microos._kernel.membership.directory import MemberDirectory
-from microos._kernel.starvation import StarvationDetector
-from microos._kernel.tasks import NodeTasks
-from microos._kernel.telemetry import NodeTelemetry
-from microos._kernel.transport import NodeTransport
+from microos._kernel.membership.starvation import StarvationDetector
+from microos._kernel.observability.telemetry import NodeTelemetry
+from microos._kernel.transport.node_transport import NodeTransport
 
 
 class GroupParts(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from microos._base.callbacks import do_nothing
 from microos._base.scopes import CancelScopes
 from microos._base.security.audit import AuditTrail
-from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.observability.telemetry import NodeTelemetry
 from microos.raft.state_machine import StateMachine
 
 

@@ -15,9 +15,9 @@ import trio
 from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.disk_retry import retry_while_full
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.wire import Channel
-from microos._kernel.runtime import Runtime
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import read_small, write_small
 from microos.raft.bootstrap import (

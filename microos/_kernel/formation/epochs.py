@@ -18,12 +18,12 @@ from microos._base.codec import Decoder, encode
 from microos._base.types import NodeId, Term
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.client.group import ClientGroup
-from microos._kernel.consensus.disk.files import OpenLog
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.formation.join import ClusterFinder
-from microos._kernel.readiness import NodeReadiness
-from microos._kernel.statistics import names_of
+from microos._kernel.formation.readiness import NodeReadiness
+from microos._kernel.local.files import OpenLog
+from microos._kernel.observability.statistics import names_of
 from microos.errors import (
     ConflictError,
     MicroosError,

@@ -21,12 +21,12 @@ from microos._base.codec import Decoder, encode
 from microos._base.hashing import u64
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address, NodeId, is_loopback, parse_port_range
-from microos._kernel.diagnostics import DiskFull, DiskWritable
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.membership.seeds import SeedResolver, is_literal
 from microos._kernel.net.wire import Channel
-from microos._kernel.transport import NodeTransport
+from microos._kernel.observability.diagnostics import DiskFull, DiskWritable
+from microos._kernel.transport.node_transport import NodeTransport
 from microos.errors import RemoteProtocolError
 from microos.gossip.core import Gossip
 from microos.gossip.members import MemberState

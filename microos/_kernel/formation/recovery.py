@@ -16,8 +16,8 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from microos._base.types import Index
-from microos._kernel.consensus.disk.files import NodeFiles
 from microos._kernel.consensus.disk.salvage import SalvagedLog
+from microos._kernel.local.files import NodeFiles
 from microos._kernel.storage.files import QUARANTINE
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberState

@@ -7,7 +7,7 @@ from math import inf
 
 from microos._base.callbacks import do_nothing
 from microos._base.types import Address, NodeId, is_in_region
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.driver import GossipDriver
 from microos._kernel.membership.health import (
     HealthAnnouncer,

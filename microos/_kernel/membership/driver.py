@@ -30,6 +30,7 @@ from microos._base.codec import encode
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._base.security.user_credential import PROOF_SIZE, UserCredential
 from microos._base.types import Address, BootId, NodeId
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.membership.address_book import AddressBook
 from microos._kernel.membership.replay_guard import ReplayGuard
 from microos._kernel.net.links import LinkManager
@@ -42,8 +43,7 @@ from microos._kernel.net.wire import (
     pack_datagram,
     unpack_datagram,
 )
-from microos._kernel.runtime import Runtime
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.storage.files import write_small
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip

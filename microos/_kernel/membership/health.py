@@ -41,7 +41,7 @@ HEALTH: tuple[Health, ...] = ("passing", "warning", "critical")
 """The health states, from best to worst."""
 
 CpuSupply = Literal["", "short", "starved"]
-"""How badly a process has recently lacked CPU time, if at all (`_kernel/starvation.py`)."""
+"""How badly a process has recently lacked CPU time, if at all (`_kernel/membership/starvation.py`)."""
 
 _Names = Annotated[tuple[int, ...], msgspec.Meta(max_length=UNHEALTHY_MAX)]
 

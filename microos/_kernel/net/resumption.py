@@ -270,7 +270,7 @@ class Watchdogs:
         self.has_siblings = False
         """Whether local links lead to a shared directory's processes, with no NAT in between."""
         self.cpu_supplies: Callable[[NodeId], Collection[str]] = lambda node_id: ()
-        """Returns the `CpuSupply` of this node and of a peer (`_kernel/starvation.py`)."""
+        """Returns the `CpuSupply` of this node and of a peer (`_kernel/membership/starvation.py`)."""
         self.shortest_lease: Callable[[], float] = lambda: inf
         """Returns the shortest TTL among the leases that this node holds, in seconds."""
 

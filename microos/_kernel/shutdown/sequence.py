@@ -22,13 +22,13 @@ import trio
 
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.quorum_check import QuorumCheck
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
+from microos._kernel.observability.telemetry import NodeTelemetry
 from microos._kernel.shutdown.handover import HandoverBacklog, HandoverTracker
 from microos._kernel.shutdown.leases import LeaseTracker
 from microos._kernel.shutdown.vote_handover import VoteHandover
-from microos._kernel.telemetry import NodeTelemetry
-from microos._kernel.transport import NodeTransport
+from microos._kernel.transport.node_transport import NodeTransport
 from microos.errors import ShutdownError
 from microos.gossip.diagnostics import LeaveCompleted
 from microos.settings._shutdown import grace_period_of

@@ -21,10 +21,10 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.quorum_check import QuorumCheck, QuorumPong
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
+from microos._kernel.observability.statistics import names_of
 from microos._kernel.shutdown.handover import HandoverBacklog
-from microos._kernel.statistics import names_of
 from microos.raft.configuration import is_voter, voters
 from microos.raft.health import MemberHealth
 from microos.raft.quorum import failure_tolerance

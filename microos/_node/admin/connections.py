@@ -8,7 +8,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.security.access import Authorizer
 from microos._kernel.net import network
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import OverloadedError
 
 if TYPE_CHECKING:

@@ -32,10 +32,10 @@ from microos._kernel.execution.portal.front_ends import (
     same_loop_adapter,
 )
 from microos._kernel.kernel import Kernel
-from microos._kernel.local_node import open_local_node
+from microos._kernel.local.local_node import open_local_node
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.network import StreamListener
 from microos._kernel.net.system import LocalListener
-from microos._kernel.runtime import Runtime
 from microos._node.admin.connections import ControlConnections
 from microos._node.internals import features_of, record_exit
 from microos._node.node import Node

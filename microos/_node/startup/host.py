@@ -33,7 +33,6 @@ from microos._base.telemetry.log_record import DiagnosticConverter, log_event
 from microos._base.telemetry.metric_registry import MetricFamily, process_registry
 from microos._base.telemetry.span_recorder import recorders
 from microos._base.types import DEFAULT_NODE, Address, is_loopback
-from microos._kernel.consensus.disk.files import read_member_file
 from microos._kernel.execution import current_node as current
 from microos._kernel.execution.portal.blocked_loop import BlockedLoopDetector
 from microos._kernel.execution.portal.front_ends import (
@@ -41,8 +40,9 @@ from microos._kernel.execution.portal.front_ends import (
     front_ends_of,
 )
 from microos._kernel.kernel import Kernel
-from microos._kernel.port import ANY_PORT, avoid_seed_port, choose_host
-from microos._kernel.runtime import Runtime, system
+from microos._kernel.local.files import read_member_file
+from microos._kernel.local.port import ANY_PORT, avoid_seed_port, choose_host
+from microos._kernel.local.runtime import Runtime, system
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.memory import MemoryDisk
 from microos._kernel.storage.system import SystemDisk

@@ -31,11 +31,11 @@ from microos._base.types import NodeId
 from microos._base.window import TransferWindow
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.calls.peer import DeferredResponder
-from microos._kernel.diagnostics import NodeReady
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import RingAdvert, advert_of
+from microos._kernel.observability.diagnostics import NodeReady
+from microos._kernel.observability.statistics import names_of
 from microos._kernel.shutdown.handover import HandoverBacklog
-from microos._kernel.statistics import names_of
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._log.chunk import EventChunk
 from microos.event._log.chunk_store import ChunkStore

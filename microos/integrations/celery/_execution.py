@@ -51,7 +51,7 @@ from kombu.utils.imports import symbol_by_name
 from microos._base.internals import read_internal
 from microos._endpoints.remote import remote
 from microos._kernel.execution.current_node import lazy_substitutes
-from microos._kernel.starvation import SUSPENSION_MIN
+from microos._kernel.membership.starvation import SUSPENSION_MIN
 from microos.errors import RejectedError
 from microos.integrations.celery._cluster import WorkerStandIn, with_node
 from microos.integrations.celery._control import revocation_of

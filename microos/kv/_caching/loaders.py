@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import trio
 
 from microos._base.types import BootId, NodeId
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos.gossip.members import GossipMember, MemberState
 

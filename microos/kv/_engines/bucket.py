@@ -5,7 +5,7 @@
 The platform's own buckets always stay in the cluster, so that monitoring keeps working while an
 engine is down.
 
-Updates are compare-and-set loops (`_kernel/combiner.py`), and watches poll.
+Updates are compare-and-set loops (`_kernel/writes/combiner.py`), and watches poll.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from microos._base.types import Version
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.handle import Executor, in_caller, in_node, run_inline
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.writes.large_writes import LargeWriteQueue
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -394,7 +394,7 @@ def _live_version(entry: bytes | None) -> bytes:
 
 @dataclass(frozen=True)
 class _EngineUpdateTarget:
-    """Adapts one key to the update combiner (`_kernel/combiner.py`), with its entry as state."""
+    """Adapts one key to the update combiner (`_kernel/writes/combiner.py`), with its entry as state."""
 
     bucket: EngineBucket[Any]
     path: DataPath | None

@@ -25,7 +25,7 @@ from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.calls.driver import BATCH_THRESHOLD, CallDriver
 from microos._kernel.calls.store_connection import RequestOutcome
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.write_shedding import SendWindow, rejection_deadline
+from microos._kernel.writes.write_shedding import SendWindow, rejection_deadline
 from microos.errors import (
     ConflictError,
     MicroosError,

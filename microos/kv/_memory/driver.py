@@ -26,13 +26,13 @@ from microos._base.telemetry.durations import SpanDurations
 from microos._base.types import NodeId
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.store_connection import REQUESTS_MAX
-from microos._kernel.combiner import UpdateCombiner
 from microos._kernel.execution.handle import in_node
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.observability.statistics import QueueStatistics, names_of
 from microos._kernel.shutdown.handover import HandoverBacklog
-from microos._kernel.statistics import QueueStatistics, names_of
 from microos._kernel.storage.tables import TableDirectory
+from microos._kernel.writes.combiner import UpdateCombiner
+from microos._kernel.writes.large_writes import LargeWriteQueue
 from microos.errors import NoQuorumError
 from microos.kv._memory.coordinator import (
     HISTORY_REPLACED,

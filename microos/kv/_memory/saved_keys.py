@@ -27,7 +27,7 @@ import trio
 from microos._base import platform
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
-from microos._kernel.membership.ring_ownership import OwnershipStateMachine
+from microos._kernel.ownership.state_machine import OwnershipStateMachine
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.handover import count_application_keys, recipients_of

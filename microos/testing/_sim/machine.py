@@ -8,8 +8,8 @@ from collections.abc import Callable
 import trio
 
 from microos._base.security.user_credential import UserCredential
-from microos._kernel.port import avoid_seed_port
-from microos._kernel.runtime import Runtime
+from microos._kernel.local.port import avoid_seed_port
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.memory import MemoryDisk
 from microos._node.node import Node

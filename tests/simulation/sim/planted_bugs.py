@@ -972,7 +972,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="counts-only-the-last-of-several-increments",
         breaks="Batched increments are all applied to the same old value.",
-        module="microos._kernel.combiner",
+        module="microos._kernel.writes.combiner",
         text="partial(update.context.run, update.change, after)",
         replacement="partial(update.context.run, update.change, before)",
         scenario="tests/simulation/acceptance/test_kv_operations.py::"
@@ -981,7 +981,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="writes-an-update-whose-caller-gave-up",
         breaks="An update whose function outlasts its timeout fails definitely, but is written.",
-        module="microos._kernel.combiner",
+        module="microos._kernel.writes.combiner",
         text="if update.is_abandoned or now() >= update.deadline:",
         replacement="if False:",
         scenario="impatient",
@@ -1147,7 +1147,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="raises-without-confirming-its-read",
         breaks="An update raises without confirming what it has read.",
-        module="microos._kernel.combiner",
+        module="microos._kernel.writes.combiner",
         text="await target.confirm(before, deadline)",
         replacement="pass",
         scenario="tests/unit/kv/durable/test_store.py::"

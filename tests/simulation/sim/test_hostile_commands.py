@@ -10,7 +10,7 @@ import pytest
 
 from microos._base.codec import encode
 from microos._base.types import BootId, Incarnation, Index, NodeId, Term, pack_position
-from microos._kernel.membership.ring_ownership import OwnershipStateMachine
+from microos._kernel.ownership.state_machine import OwnershipStateMachine
 from microos.auth import _messages as accounts
 from microos.auth._state_machine import AuthStateMachine
 from microos.config import _messages as config

@@ -7,8 +7,8 @@ from random import Random
 from typing import Protocol, cast
 
 from microos._base.types import BootId, NodeId
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.network import Network
-from microos._kernel.runtime import Runtime
 from microos.raft.messages import InstallSnapshot
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.gate import Gate

@@ -1,6 +1,6 @@
 """The KV store of one process in the `cores` layer, and the leader's ring proposals.
 
-This runs `kv/_memory/driver.py` and the proposer in `_kernel/membership/ring_ownership.py` on the
+This runs `kv/_memory/driver.py` and the proposer in `_kernel/ownership/state_machine.py` on the
 event heap.
 
     log ─▶ SharingStateMachine ─▶ RingChanged ─▶ StoreCore ─ requests ─▶ Calls ─▶ another StoreCore
@@ -21,7 +21,7 @@ from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.kernel import Kernel
-from microos._kernel.membership.ring_ownership import NUMBER, REPORT, OwnershipProposer
+from microos._kernel.ownership.state_machine import NUMBER, REPORT, OwnershipProposer
 from microos.kv._memory.driver import StoreDriver
 from microos.ring.core import StoreCore
 from microos.ring.epochs import RingCommand, RingCommandResult

@@ -13,12 +13,12 @@ from microos._base.clock import SystemClock
 from microos._base.security.access import Authorizer
 from microos._base.security.keyring import Keyring
 from microos._base.types import Index, SessionId, Term
-from microos._kernel.backpressure import Backpressure
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.writes.backpressure import Backpressure
+from microos._kernel.writes.large_writes import LargeWriteQueue
 from microos.config._config import Config
 from microos.config._edits import ConfigEdits
 from microos.config._resolver import ConfigResolver

@@ -37,7 +37,7 @@ import microos
 import microos.aio
 from microos._base import limits
 from microos._base.security.access import Actor, Identity, on_behalf_of
-from microos._kernel import engines
+from microos._kernel.observability import engines
 from microos.db import _outbox_table, _outbox_tasks, _service, copy_database, outbox_table
 from microos.db._sql_connections import SQLConnections
 from microos.db._workers import DatabaseThreadPool

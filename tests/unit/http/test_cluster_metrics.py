@@ -91,7 +91,7 @@ with client_node() as node:
     node.wait_ready()
     count()
     # Gossip lists a starting node a moment before that node learns the cluster's ID.
-    with patch("microos._kernel.local_node.LocalNode.cluster_id", b""):
+    with patch("microos._kernel.local.local_node.LocalNode.cluster_id", b""):
         scrape()
     scrape()
 """

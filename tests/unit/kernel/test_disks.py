@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from microos._base.limits import MIB
-from microos._kernel.diagnostics import DiskFull
+from microos._kernel.observability.diagnostics import DiskFull
 from microos._kernel.storage.files import TEMPORARY_SUFFIX
 from microos.errors import LimitError
 from microos.raft.diagnostics import BecameLeader

@@ -13,8 +13,8 @@ import trio
 
 from microos._base.telemetry.log_record import record_of
 from microos._base.types import Address
-from microos._kernel.diagnostics import DiskFull, DiskWritable, NodeReady
 from microos._kernel.net.diagnostics import DuplicateNodeId
+from microos._kernel.observability.diagnostics import DiskFull, DiskWritable, NodeReady
 from microos._node.startup.build import open_in_runtime
 from microos.errors import NoQuorumError, StorageError
 from microos.ring.diagnostics import ReplicasLost

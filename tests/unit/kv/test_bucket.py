@@ -25,10 +25,10 @@ from microos._base import limits
 from microos._base.clock import SystemClock
 from microos._base.security.access import Authorizer
 from microos._base.types import Version
-from microos._kernel.combiner import UpdateCombiner
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import LargeWriteQueue
+from microos._kernel.writes.combiner import UpdateCombiner
+from microos._kernel.writes.large_writes import LargeWriteQueue
 from microos.errors import (
     ConflictError,
     LimitError,

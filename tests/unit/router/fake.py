@@ -17,7 +17,7 @@ from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._kernel.calls.outgoing import Outcome
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
-from microos._kernel.runtime import Runtime
+from microos._kernel.local.runtime import Runtime
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.discovery._record import ServiceRecord

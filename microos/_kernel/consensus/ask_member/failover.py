@@ -19,7 +19,7 @@ from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.ask_member.chooser import MemberChooser
 from microos._kernel.consensus.log import ReplicatedLog
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos.errors import (
     MicroosError,

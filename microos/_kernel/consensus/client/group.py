@@ -74,7 +74,7 @@ from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.consensus.sessions.driver import SessionManager
 from microos._kernel.consensus.sessions.session import abandoned_error
-from microos._kernel.statistics import QueueStatistics, RaftStatus
+from microos._kernel.observability.statistics import QueueStatistics, RaftStatus
 from microos.errors import (
     MicroosError,
     NoQuorumError,

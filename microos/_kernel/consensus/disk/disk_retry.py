@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from microos._base.clock import Clock
-from microos._kernel.diagnostics import DiskFull, DiskWritable
+from microos._kernel.observability.diagnostics import DiskFull, DiskWritable
 from microos.errors import StorageError
 
 T = TypeVar("T")

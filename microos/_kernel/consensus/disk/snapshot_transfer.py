@@ -26,7 +26,7 @@ from microos._base.hashing import xxh3
 from microos._base.types import NodeId, RandomSource
 from microos._base.window import TransferWindow
 from microos._kernel.net.wire import Channel
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.snapshot import check_snapshot, decode_snapshot, read_snapshot_bytes
 from microos.errors import RemoteProtocolError, StorageError

@@ -15,7 +15,7 @@ import trio
 from microos._base.platform import release_free_memory
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Index
-from microos._kernel.runtime import Runtime
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.storage.files import without_advice
 from microos._kernel.storage.snapshot import RELEASE_MEMORY_ABOVE, drop_older, write_snapshot
 from microos._kernel.storage.wal import WriteAheadLog

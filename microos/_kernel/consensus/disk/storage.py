@@ -13,8 +13,8 @@ from typing import Literal
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.disk.disk_retry import RETRY_DELAY
 from microos._kernel.consensus.disk.snapshots import RaftSnapshots
-from microos._kernel.runtime import Runtime
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.local.runtime import Runtime
+from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.storage.files import CorruptionError
 from microos._kernel.storage.wal import WriteAheadLog
 from microos.errors import LimitError, StorageError, UnavailableError

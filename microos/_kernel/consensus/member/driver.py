@@ -43,9 +43,9 @@ from microos._kernel.consensus.disk.storage import RaftStorage
 from microos._kernel.consensus.member.inbox import RaftInbox
 from microos._kernel.consensus.member.requests import RaftRequests
 from microos._kernel.execution.scheduler import Waiter
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.wire import Channel
-from microos._kernel.runtime import Runtime
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import (
     RemoteProtocolError,
     StorageError,

@@ -17,7 +17,6 @@ from microos._base import limits
 from microos._base.clock import next_second
 from microos._base.types import BootId, Index, NodeId, SessionId
 from microos._kernel.calls.capacity import WeightedSemaphore
-from microos._kernel.consensus.disk.files import OpenLog
 from microos._kernel.consensus.disk.snapshot_transfer import SnapshotTransfers
 from microos._kernel.consensus.disk.storage import RaftStorage, StorageStatus
 from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE, SLOW_LINK
@@ -27,9 +26,10 @@ from microos._kernel.consensus.member.driver import RaftDriver
 from microos._kernel.consensus.member.majority import explain_unavailability
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.sessions.driver import SessionManager
-from microos._kernel.diagnostics import DiskFull, DiskWritable
-from microos._kernel.local_node import LocalNode
-from microos._kernel.statistics import QueueStatistics, RaftStatus
+from microos._kernel.local.files import OpenLog
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.observability.diagnostics import DiskFull, DiskWritable
+from microos._kernel.observability.statistics import QueueStatistics, RaftStatus
 from microos.errors import NoQuorumError, RejectedError
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft

@@ -10,7 +10,7 @@ from microos._base import limits
 from microos._base.clock import Clock
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.storage import RaftStorage
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import RemoteProtocolError
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from microos._kernel.consensus.log import ReplicatedLog
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.net.diagnostics import LinkLost
 from microos._kernel.net.links import LinkManager
-from microos._kernel.tasks import NodeTasks
 from microos.raft.configuration import voters as all_voters
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.disk.storage import RaftStorage
 from microos._kernel.consensus.sessions.batch import BatchOutcome, CommandBatch
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import (
     LimitError,
     MicroosError,

@@ -17,7 +17,7 @@ from microos._base import limits
 from microos._base.codec import encode
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.sessions.batch import CommandBatch
-from microos._kernel.runtime import Runtime
+from microos._kernel.local.runtime import Runtime
 from microos.errors import NoQuorumError
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.entry import NO_SESSION, LogCommand

@@ -31,7 +31,7 @@ from microos._kernel.consensus.sessions.expiry import LogAccess
 from microos._kernel.consensus.sessions.session import NodeSession, abandoned_error
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.write_shedding import QUICK, SendWindow, rejection_deadline
+from microos._kernel.writes.write_shedding import QUICK, SendWindow, rejection_deadline
 from microos.errors import (
     MicroosError,
     NoQuorumError,

@@ -13,7 +13,7 @@ import microos.monitor
 import microos.router
 from microos._base.security.access import ADMIN_READ
 from microos._base.types import is_loopback, parse_address
-from microos._kernel.statistics import NodeStatistics
+from microos._kernel.observability.statistics import NodeStatistics
 from microos._node.admin.output import Output, TextTable, project, properties, table
 from microos._node.admin.registry import AdminCaller, Arguments, operation
 from microos._node.internals import features_of

@@ -18,7 +18,7 @@ import msgspec
 
 from microos._base.hashing import xxh3
 from microos._base.telemetry.log_record import LogRecord
-from microos._kernel.diagnostics import ClusterEstablished
+from microos._kernel.observability.diagnostics import ClusterEstablished
 from microos.gossip.diagnostics import MemberDied
 from microos.raft.diagnostics import BecameLeader, CommitAdvanced
 from microos.settings import GossipSettings

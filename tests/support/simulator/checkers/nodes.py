@@ -13,7 +13,7 @@ import msgspec
 
 from microos._base.types import FencingToken, Index, unpack_position
 from microos._kernel.consensus.member.group import MemberGroup
-from microos._kernel.membership.ring_ownership import OwnershipStateMachine
+from microos._kernel.ownership.state_machine import OwnershipStateMachine
 from microos._kernel.storage.recovery import PREFIX, SUFFIX, recover
 from microos._node.node import Node
 from microos._peering.state_machine import PeeringStateMachine

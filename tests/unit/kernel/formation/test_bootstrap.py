@@ -12,8 +12,8 @@ from microos._base.clock import SystemClock
 from microos._base.codec import Decoder, encode
 from microos._base.types import Address, NodeId
 from microos._kernel.formation.bootstrap import FILE, INBOX, Bootstrapper
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.wire import Channel
-from microos._kernel.runtime import Runtime
 from microos._kernel.storage.files import read_small
 from microos._kernel.storage.memory import MemoryDisk
 from microos.errors import RemoteProtocolError

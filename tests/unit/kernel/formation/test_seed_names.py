@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from microos._base.types import Address
-from microos._kernel.diagnostics import ClusterEstablished
+from microos._kernel.observability.diagnostics import ClusterEstablished
 from microos.settings import Settings
 from microos.testing._sim.machine import PORT
 from tests.support.log_events import is_logged

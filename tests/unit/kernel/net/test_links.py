@@ -18,7 +18,7 @@ from microos._kernel.net.diagnostics import DialFailed, LinkLost, LinkUp
 from microos._kernel.net.link import PeerLink
 from microos._kernel.net.links import DIAL_TIMEOUT
 from microos._kernel.net.wire import Channel
-from microos._kernel.statistics import link_queues
+from microos._kernel.observability.statistics import link_queues
 from microos.errors import RemoteProtocolError
 from tests.unit.kernel.net.nodes import LATENCY, Node, Simulation, until
 

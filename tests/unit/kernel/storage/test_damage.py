@@ -23,8 +23,8 @@ from msgspec.structs import replace
 import microos
 from microos._base.limits import KIB
 from microos._cli.recover import _describe_log, _describe_next_steps
-from microos._kernel.consensus.disk.files import NodeFiles
 from microos._kernel.formation.recovery import RecoveryReport
+from microos._kernel.local.files import NodeFiles
 from microos._kernel.membership.driver import MEMBER_FILE_INTERVAL
 from microos._kernel.storage.files import load_identity, quarantine, save_identity
 from microos._kernel.storage.wal import WriteAheadLog

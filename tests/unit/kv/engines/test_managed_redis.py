@@ -80,7 +80,7 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 @pytest.fixture
 def no_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the operations recover without the monitor's help."""
-    monkeypatch.setattr("microos._kernel.engines.PING_INTERVAL", 100 * PATIENCE)
+    monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 100 * PATIENCE)
 
 
 @dataclass
@@ -189,7 +189,7 @@ async def test_an_unplanned_failover_never_repeats_a_write(
 async def test_a_reader_leaves_a_replaced_primary_that_still_responds(
     certificates: Certificates, dns: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._kernel.engines.PING_INTERVAL", 0.05)
+    monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 0.05)
     with running_pair("redis", certificates) as (old, new):
         new.admin.replicaof("NO", "ONE")
         async with opened({"backend": old.app_url}) as node:

@@ -207,7 +207,7 @@ def test_listing_reads_a_few_rows_however_many_there_are(database: str) -> None:
 async def test_expired_rows_are_purged_except_while_they_are_locked(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._kernel.engines.PING_INTERVAL", 0.05)
+    monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 0.05)
     async with opened({"backend": f"{database}?prefix="}) as node:
         carts = node.kv.bucket("carts", int)
         await carts.put_many({str(number): 1 for number in range(1200)}, ttl=1000.0)

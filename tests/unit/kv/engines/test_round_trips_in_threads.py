@@ -25,7 +25,7 @@ pytestmark = pytest.mark.srv
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    monkeypatch.setattr("microos._kernel.engines.PING_INTERVAL", 100 * PATIENCE)
+    monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 100 * PATIENCE)
     with running_cache("redis", "--appendonly", "no") as server:
         yield server
 

@@ -10,7 +10,7 @@ from microos._base.codec import encode
 from microos._base.security.access import Authorizer
 from microos._base.types import Address, BootId, Incarnation, NodeId, Revision
 from microos._kernel.consensus.log import ReplicatedLog
-from microos._kernel.membership.ring_ownership import NUMBER
+from microos._kernel.ownership.state_machine import NUMBER
 from microos.errors import ConflictError, RejectedError
 from microos.gossip.members import GossipMember, MemberState
 from microos.kv._buckets import Buckets

@@ -12,7 +12,7 @@ from microos._base.types import BootId, NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.net.wire import Channel
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import MicroosError
 from microos.ring.entry import writer_of
 from microos.ring.messages import PollKeysRequest, ReplicaResponse, RequestEnvelope

@@ -36,7 +36,7 @@ from microos._kernel.net.links import LinkManager
 from microos._kernel.net.network import Network, StreamListener
 from microos._kernel.net.system import LocalListener, SystemNetwork
 from microos._kernel.net.tls import TlsContext
-from microos._kernel.statistics import NodeStatistics, QueueStatistics
+from microos._kernel.observability.statistics import NodeStatistics, QueueStatistics
 from microos._node.admin.connections import ControlConnections
 from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource

@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 
 from microos._base.types import Index, NodeId, Term
-from microos._kernel.consensus.disk.files import NodeFiles
-from microos._kernel.runtime import Runtime
+from microos._kernel.local.files import NodeFiles
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.storage.memory import MemoryDisk, MemoryFile
 from microos.errors import StorageError
 from microos.raft.entry import Configuration, InitialCluster, SnapshotMark

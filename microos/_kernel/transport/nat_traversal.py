@@ -26,12 +26,12 @@ import trio
 from microos._base import limits
 from microos._base.codec import Decoder, encode
 from microos._base.types import Address, NodeId
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
 from microos._kernel.net.diagnostics import DialResult
 from microos._kernel.net.links import DIAL_TIMEOUT, LinkManager
 from microos._kernel.net.network import Buffer
 from microos._kernel.net.wire import Channel
-from microos._kernel.tasks import NodeTasks
 
 HEAD_START = 0.1
 """Seconds for which a direct dial runs alone, so that an open network needs no mediator."""

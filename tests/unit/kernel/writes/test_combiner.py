@@ -12,8 +12,8 @@ import trio.testing
 
 from microos._base import limits
 from microos._base.clock import SystemClock
-from microos._kernel.combiner import APPLY_MAX, CONFLICT_BACKOFF, GRACE, UpdateCombiner
 from microos._kernel.execution.scheduler import TrioScheduler
+from microos._kernel.writes.combiner import APPLY_MAX, CONFLICT_BACKOFF, GRACE, UpdateCombiner
 from microos.errors import (
     ConflictError,
     LimitError,

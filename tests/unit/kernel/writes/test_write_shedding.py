@@ -3,7 +3,7 @@
 from contextvars import copy_context
 from math import inf
 
-from microos._kernel.write_shedding import WriteShedder, rejection_deadline
+from microos._kernel.writes.write_shedding import WriteShedder, rejection_deadline
 
 
 def test_only_an_admitted_write_can_be_refused_and_only_until_it_ends() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from microos._base import limits
 from microos._base.security.access import AccessDenied
-from microos._kernel.runtime import Runtime
-from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.local.runtime import Runtime
+from microos._kernel.observability.telemetry import NodeTelemetry
 
 
 class DenialLog:

@@ -20,12 +20,12 @@ from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
-from microos._kernel.diagnostics import DiskFull, DiskWritable
 from microos._kernel.formation.join import ClusterFinder
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.net.links import DIAL_TIMEOUT
-from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.observability.diagnostics import DiskFull, DiskWritable
+from microos._kernel.observability.telemetry import NodeTelemetry
 from microos.errors import NoQuorumError
 from microos.gossip.reconnect import NO_RESPONSE
 

@@ -16,15 +16,15 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
-from microos._kernel.consensus.disk.files import OpenLog, replay
 from microos._kernel.consensus.feed.last_known import ASK_INTERVAL, find_newest_copy
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.parts import GroupParts
-from microos._kernel.diagnostics import ClusterEstablished, NodeReady
 from microos._kernel.formation.join import cluster_tag
+from microos._kernel.formation.readiness import NodeReadiness
+from microos._kernel.local.files import OpenLog, replay
 from microos._kernel.net.links import DIAL_TIMEOUT
 from microos._kernel.net.wire import Channel
-from microos._kernel.readiness import NodeReadiness
+from microos._kernel.observability.diagnostics import ClusterEstablished, NodeReady
 from microos.gossip.members import MemberState, SavedMember
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 

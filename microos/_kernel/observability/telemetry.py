@@ -10,9 +10,9 @@ from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric_registry import MetricFamily, NodeRegistry
 from microos._base.telemetry.span_recorder import SpanRecorder
-from microos._kernel.local_node import LocalNode
-from microos._kernel.statistics import QueueStatistics
-from microos._kernel.tasks import NodeTasks
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
+from microos._kernel.observability.statistics import QueueStatistics
 
 T = TypeVar("T")
 

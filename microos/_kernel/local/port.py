@@ -32,9 +32,9 @@ from microos._base.types import (
     parse_address,
     parse_port_range,
 )
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.network import Network, StreamListener, UdpSocket
 from microos._kernel.net.system import SystemNetwork, source_address
-from microos._kernel.runtime import Runtime
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings
 from microos.settings._settings import (

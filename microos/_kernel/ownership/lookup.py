@@ -9,14 +9,14 @@ import msgspec
 from microos._base.codec import encode
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.log import ReplicatedLog
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
-from microos._kernel.membership.ring_ownership import (
+from microos._kernel.observability.telemetry import NodeTelemetry
+from microos._kernel.ownership.state_machine import (
     REPORT,
     OwnershipProposer,
     OwnershipStateMachine,
 )
-from microos._kernel.telemetry import NodeTelemetry
 from microos.raft.composite import StateMachineRestored
 from microos.raft.diagnostics import BecameLeader, LeaderChanged
 from microos.ring.diagnostics import OwnersDecommissioned, ReplicasLost

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from microos._kernel.execution.portal.portal import Portal
-from microos._kernel.runtime import Runtime
+from microos._kernel.local.runtime import Runtime
 
 
 class NodeTasks:

@@ -26,7 +26,7 @@ from microos._base.codec import Decoder, encode
 from microos._base.platform import release_free_memory
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Index, NodeId, Term
-from microos._kernel.runtime import Runtime
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import (
     FIRST_STATE,

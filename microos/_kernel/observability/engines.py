@@ -20,9 +20,9 @@ import trio
 
 from microos._base.telemetry.log_record import log_event
 from microos._base.urls import redact_url, redact_urls
-from microos._kernel.local_node import LocalNode
-from microos._kernel.tasks import NodeTasks
-from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
+from microos._kernel.observability.telemetry import NodeTelemetry
 from microos.errors import MicroosError, SettingsError, UnavailableError
 
 PING_INTERVAL = 2.0

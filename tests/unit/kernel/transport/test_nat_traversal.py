@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from microos._base.types import Address, NodeId
-from microos._kernel.nat_traversal import WINDOW, RendezvousFrame, RendezvousKind, Tunnel
+from microos._kernel.transport.nat_traversal import WINDOW, RendezvousFrame, RendezvousKind, Tunnel
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,6 @@ from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.disk.disk_retry import retry_while_full
-from microos._kernel.consensus.disk.files import NodeFiles, OpenLog
 from microos._kernel.consensus.feed.last_known import ASK_INTERVAL, find_newest_copy, is_copy
 from microos._kernel.consensus.feed.protocol import (
     IS_REPLACED,
@@ -43,13 +42,14 @@ from microos._kernel.consensus.feed.streamer import StateStreamer
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.member.group import MemberGroup
 from microos._kernel.consensus.parts import GroupParts
-from microos._kernel.consensus.role import RaftRole, Replayed
 from microos._kernel.consensus.sessions.driver import SUBMIT
-from microos._kernel.diagnostics import ClusterEstablished, DiskFull, DiskWritable
 from microos._kernel.formation.epochs import EpochMonitor
 from microos._kernel.formation.join import ClusterFinder, announce_cluster
-from microos._kernel.membership.ring import RingOwnership
-from microos._kernel.readiness import NodeReadiness
+from microos._kernel.formation.readiness import NodeReadiness
+from microos._kernel.local.files import NodeFiles, OpenLog
+from microos._kernel.observability.diagnostics import ClusterEstablished, DiskFull, DiskWritable
+from microos._kernel.ownership.lookup import RingOwnership
+from microos._kernel.roles.raft_role import RaftRole, Replayed
 from microos._kernel.shutdown.sequence import ShutdownSequence
 from microos.errors import MicroosError, StorageError
 from microos.raft.autopilot import log_holders

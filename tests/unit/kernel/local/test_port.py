@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from microos._base.limits import NAME_LENGTH
 from microos._base.types import Address
-from microos._kernel import port
-from microos._kernel.local_node import LocalNode, open_local_node
+from microos._kernel.local import port
+from microos._kernel.local.local_node import LocalNode, open_local_node
 from microos._kernel.net.system import SystemNetwork, source_address
 from microos._kernel.storage.memory import MemoryDisk
 from microos._node.startup.open import opener

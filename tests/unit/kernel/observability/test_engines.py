@@ -10,8 +10,8 @@ import trio
 
 import microos
 from microos._base.telemetry.log_record import kind_of
-from microos._kernel import engines
 from microos._kernel.kernel import Kernel
+from microos._kernel.observability import engines
 from microos.monitor import Finding
 from tests.support.admin_messages import invoke
 

@@ -12,7 +12,7 @@ import trio.testing
 from microos._base.clock import SystemClock
 from microos._base.codec import encode
 from microos._base.types import BootId, Incarnation, Index, NodeId, SessionId, Term, pack_position
-from microos._kernel.membership.ring_ownership import (
+from microos._kernel.ownership.state_machine import (
     OwnershipProposer,
     OwnershipStateMachine,
 )

@@ -32,14 +32,14 @@ from microos._base import limits, shared_state
 from microos._base.callbacks import do_nothing
 from microos._base.hashing import xxh3
 from microos._base.window import TransferWindow
-from microos._kernel.backpressure import Backpressure, is_background_work
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.handle import in_caller
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Scheduler, WaitQueue
-from microos._kernel.statistics import QueueStatistics
-from microos._kernel.write_shedding import WriteShedder, is_never_refused
+from microos._kernel.observability.statistics import QueueStatistics
+from microos._kernel.writes.backpressure import Backpressure, is_background_work
+from microos._kernel.writes.write_shedding import WriteShedder, is_never_refused
 from microos.errors import NoQuorumError, OverloadedError, RejectedError, UncertainError
 
 E = TypeVar("E")

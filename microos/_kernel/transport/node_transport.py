@@ -28,12 +28,12 @@ from microos._kernel.calls.data_path import DataPath, DataPathFactory, run_simul
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.scheduler import TrioScheduler
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
 from microos._kernel.membership.address_book import AddressBook
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.membership.driver import GossipDriver
 from microos._kernel.membership.health import health_of
-from microos._kernel.nat_traversal import Rendezvous
 from microos._kernel.net.diagnostics import (
     DialFailed,
     DialResult,
@@ -47,8 +47,8 @@ from microos._kernel.net.handshake import Hello
 from microos._kernel.net.links import LinkManager
 from microos._kernel.net.network import TlsSessionFactory
 from microos._kernel.net.wire import Channel
-from microos._kernel.tasks import NodeTasks
-from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.observability.telemetry import NodeTelemetry
+from microos._kernel.transport.nat_traversal import Rendezvous
 from microos.errors import StorageError
 from microos.gossip.core import Gossip
 from microos.gossip.diagnostics import MemberDied, MemberJoined, MemberRefuted, MemberRestarted

@@ -25,11 +25,11 @@ from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric import Histogram
 from microos._base.types import NodeId
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.membership.health import CpuSupply, health_of
 from microos._kernel.net.links import LinkManager
-from microos._kernel.runtime import Runtime
-from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.observability.telemetry import NodeTelemetry
 from microos.gossip.members import MemberState
 
 STALL_MIN = 0.1

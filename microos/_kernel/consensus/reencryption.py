@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from microos._base.clock import Clock
 from microos._base.security.keyring import Keyring
 from microos._kernel.consensus.log import ReplicatedLog
-from microos._kernel.tasks import NodeTasks
+from microos._kernel.local.tasks import NodeTasks
 from microos.errors import MicroosError
 
 TIMEOUT = 5.0

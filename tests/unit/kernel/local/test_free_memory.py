@@ -11,7 +11,7 @@ import pytest
 PROGRAM = """
 import os, time
 from microos import Settings, blocking
-from microos._kernel import free_memory
+from microos._kernel.local import free_memory
 from tests.support.resource_usage import memory
 
 free_memory.INTERVAL = 0.0

@@ -41,7 +41,7 @@ from microos._base.types import RandomSource
 from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.execution.handle import current_front_end, run_inline
 from microos._kernel.execution.scheduler import Cancellable, Scheduler, TaskScheduler, Waiter
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import (
     ConflictError,
     NoQuorumError,

@@ -17,10 +17,10 @@ from microos._base.types import (
     NodeId,
     is_remote_ip,
 )
-from microos._kernel.consensus.disk.files import NodeFiles, OpenLog
+from microos._kernel.local.files import NodeFiles, OpenLog
+from microos._kernel.local.port import bind
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.network import StreamListener, UdpSocket
-from microos._kernel.port import bind
-from microos._kernel.runtime import Runtime
 from microos._kernel.storage.files import wrap_os_errors
 from microos.gossip.members import MemberFile
 from microos.settings import Settings
