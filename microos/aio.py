@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, cast
 
 from microos._base.collector import collector_paused
-from microos._base.exports import dir_of_exports
+from microos._base.python.exports import dir_of_exports
 
 with collector_paused():
     from microos._kernel.execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd

@@ -23,7 +23,7 @@ from importlib import import_module
 from typing import Any
 
 from microos._base.collector import collector_paused
-from microos._base.exports import PUBLIC_MODULES, dir_of_exports
+from microos._base.python.exports import PUBLIC_MODULES, dir_of_exports
 
 with collector_paused():
     from microos._kernel.execution.current_node import hosting_node, lazy_nodes, lazy_substitutes

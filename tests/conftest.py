@@ -23,7 +23,7 @@ from hypothesis.internal.constants_ast import Constants
 
 from microos import log
 from microos._base import app_name
-from microos._base.platform import raise_descriptor_limit
+from microos._base.process.platform import raise_descriptor_limit
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.log import _output as output
 from microos.log._repeats import repeats

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
-from microos._base.exports import PUBLIC_MODULES
+from microos._base.python.exports import PUBLIC_MODULES
 from microos._kernel.execution.handle import Handle
 from microos._kernel.execution.portal.front_ends import NodeHandle
 

@@ -24,8 +24,8 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
-from microos._base import platform
-from microos._base.internals import REMEDY, read_internal, run_exit_hooks, warn_of_change
+from microos._base.process import platform
+from microos._base.python.internals import REMEDY, read_internal, run_exit_hooks, warn_of_change
 
 SERVERS = ("daphne", "granian", "gunicorn", "hypercorn", "uvicorn", "waitress")
 """The web servers that are written in Python."""

@@ -20,8 +20,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
-from microos._base import platform
-from microos._base.internals import run_exit_hooks
+from microos._base.process import platform
+from microos._base.python.internals import run_exit_hooks
 
 VARIABLE = "_MICROOS_RELOAD"
 """Carries the directory and the IDs of all descendants from one execution to the next."""

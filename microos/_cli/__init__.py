@@ -6,7 +6,7 @@ import atexit
 import gc
 import sys
 
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos._cli.runners import RUNNERS, run_runner
 from microos._cli.signals import make_terminable
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from signal import SIGTERM
 from typing import Any, BinaryIO
 
-from microos._base.platform import sync_file
+from microos._base.process.platform import sync_file
 from microos._cli.derived import custom
 from microos._cli.signals import signal_handlers
 from microos._cli.target import CommandTarget, click

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from microos._base import limits
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos._base.telemetry.log_record import record
 from microos._base.types import Address, parse_address
 from microos._base.version import microos_version

@@ -34,7 +34,7 @@ from typing import Annotated, Any
 import msgspec
 
 from microos._base.app_server import AppServer, declare_server
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos._base.security.paths import is_foreign, why_untrusted
 from microos._base.types import Address
 from microos._cli.dev_app import serve_app

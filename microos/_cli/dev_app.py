@@ -17,7 +17,7 @@ from inspect import iscoroutinefunction
 from typing import Any
 
 from microos._base.app_server import postponing_worker_calls
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos._cli.importing import TargetImportError, format_failure, import_target
 from microos._cli.signals import STOP_SIGNALS, signal_handlers
 from microos._cli.supervisor import WorkerLink

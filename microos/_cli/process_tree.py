@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
-from microos._base import platform
+from microos._base.process import platform
 
 TERMINATE_TIMEOUT = 5.0
 """Seconds to wait after sending SIGTERM before sending SIGKILL."""

@@ -23,7 +23,7 @@ from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from microos._base.app_server import AppServer, declare_server
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.reloading import HELD_SIGNALS, Invocation
 from microos._base.telemetry.log_record import record
 from microos._base.types import Address

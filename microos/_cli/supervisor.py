@@ -31,9 +31,9 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import Any, Literal
 
-from microos._base.backoff import Backoff
-from microos._base.internals import REMEDY, run_exit_hooks
+from microos._base.python.internals import REMEDY, run_exit_hooks
 from microos._base.telemetry.log_record import LogRecord
+from microos._base.timing.backoff import Backoff
 from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
 from microos.log._output import log_node_event
 

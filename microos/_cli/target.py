@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import click as click  # Re-exported for the commands.
 import msgspec
 
-from microos._base.fields import FieldValidationError, convert_field, setting_types
+from microos._base.python.fields import FieldValidationError, convert_field, setting_types
 from microos._base.security.keyring import Keyring, parse_keys
 from microos._base.telemetry.log_record import escape_for_terminal
 from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE, parse_address

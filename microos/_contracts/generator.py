@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from typing import Any
 
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos._base.values.schemas import Schema
 from microos._contracts.document import DescribedFunction, DescribedParameter, ServiceContract
 from microos._contracts.models import GeneratedModels

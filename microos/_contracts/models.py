@@ -19,7 +19,7 @@ from functools import cache
 from typing import Any
 
 from microos._base import limits
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos._base.values.schemas import (
     BYTES,
     NUMBER_CONSTRAINTS,

@@ -27,8 +27,8 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS, encode, type_name
-from microos._base.exceptions import RESULT_MISMATCH, mark_as_request_error
+from microos._base.encoding.codec import DECODE_ERRORS, encode, type_name
+from microos._base.failures.exceptions import RESULT_MISMATCH, mark_as_request_error
 from microos._base.telemetry.log_record import safe_excerpt
 from microos._base.values import UNTYPED, InvalidValueError, codec_of
 from microos._base.values.writer import Format

@@ -1,4 +1,4 @@
-"""Rate limiting. For load shedding, which needs no configuration, see `_base/shedding.py`.
+"""Rate limiting. For load shedding, which needs no configuration, see `_base/overload/shedding.py`.
 
 `RateLimiter` admits `rate` calls per second, in bursts of up to `burst`. It is a leaky bucket that
 stores a single number, the theoretical arrival time of the next call. A shared rate limit is
@@ -27,11 +27,11 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.exceptions import mark_as_request_error
-from microos._base.hashing import secure_u64
-from microos._base.signatures import signature_of
+from microos._base.encoding.hashing import secure_u64
+from microos._base.failures.exceptions import mark_as_request_error
+from microos._base.python.signatures import signature_of
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.clock import Clock
 from microos._endpoints.types import HandlerParameter, is_async
 from microos._kernel.calls.incoming import Handler, IncomingCall
 from microos.errors import OverloadedError

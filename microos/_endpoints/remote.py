@@ -26,7 +26,7 @@ from typing import Any, Generic, ParamSpec, TypeVar, overload
 import msgspec
 from msgspec import UNSET
 
-from microos._base.arguments import require_seconds, require_str
+from microos._base.python.arguments import require_seconds, require_str
 from microos._endpoints import types
 from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.stream import Stream

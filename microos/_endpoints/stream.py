@@ -17,7 +17,7 @@ from functools import partial
 from inspect import isasyncgen
 from typing import Any, TypeVar
 
-from microos._base import forks
+from microos._base.process import forks
 from microos._kernel.calls.outgoing import CallerStreams
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
 from microos._kernel.execution.handle import in_caller

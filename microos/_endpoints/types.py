@@ -30,8 +30,8 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin
 import msgspec
 
 from microos._base import limits
-from microos._base.exceptions import is_microos_module
-from microos._base.signatures import signature_of
+from microos._base.failures.exceptions import is_microos_module
+from microos._base.python.signatures import signature_of
 from microos._base.values import UNTYPED, codec_of, hints_of
 from microos._base.values.schemas import SharedDefinitions, in_stable_order, is_finite
 from microos.errors import MicroosError

@@ -25,7 +25,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel

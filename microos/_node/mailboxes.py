@@ -31,8 +31,9 @@ from weakref import WeakValueDictionary
 import msgspec
 import trio
 
-from microos._base import limits, shared_state
-from microos._base.codec import Decoder, encode
+from microos._base import limits
+from microos._base.concurrency import shared_state
+from microos._base.encoding.codec import Decoder, encode
 from microos._node.features import Features
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.event._messages.interest import ENTRY_MAX

@@ -20,7 +20,7 @@ import trio
 
 import microos.event
 from microos._base import limits
-from microos._base.arguments import require_seconds
+from microos._base.python.arguments import require_seconds
 from microos._base.security.access import ADMIN
 from microos._base.values import UNTYPED
 from microos._base.values.literals import encode_literal

@@ -22,8 +22,8 @@ from typing import NoReturn
 import trio
 from msgspec.structs import replace
 
-from microos._base import platform
-from microos._base.forks import close_in_children
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.portal.front_ends import same_loop_adapter

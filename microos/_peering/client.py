@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from microos._base.clock import Clock
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
+from microos._base.timing.clock import Clock
 from microos._kernel.kernel import Kernel
 from microos._kernel.net.http_client import HttpConnectError, HttpConnection, HttpResponse
 from microos._peering.messages import (

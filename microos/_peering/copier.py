@@ -19,7 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel

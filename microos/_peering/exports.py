@@ -14,7 +14,7 @@ from http import HTTPStatus
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.security.access import EXPORT_SERVICE, EXPORT_TOPIC, Identity, acting_as
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel

@@ -14,7 +14,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from microos._base.exceptions import TIMED_OUT_IN_QUEUE, origin_of
+from microos._base.failures.exceptions import TIMED_OUT_IN_QUEUE, origin_of
 from microos._base.values import UNTYPED
 from microos._base.values.secrets import MASK
 from microos.errors import (

@@ -22,7 +22,7 @@ from itertools import islice
 import trio
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._peering.messages import (
     MESSAGE_MAX,
     PART_MAX,

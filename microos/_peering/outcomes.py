@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from microos._base.clock import Clock
-from microos._base.exceptions import origin_of
+from microos._base.failures.exceptions import origin_of
 from microos._base.telemetry.durations import FAILED, outcome_of
+from microos._base.timing.clock import Clock
 from microos._kernel.membership.health import Health
 from microos.errors import UnauthorizedError
 

@@ -20,7 +20,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel

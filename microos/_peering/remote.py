@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from http import HTTPStatus
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.http_client import (
     HttpClient,

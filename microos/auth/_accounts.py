@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_str
-from microos._base.exceptions import MultiStepChange
+from microos._base.failures.exceptions import MultiStepChange
+from microos._base.python.arguments import require_str
 from microos._base.security.access import ADMIN, SCOPE, SIGN_UP, check_scope_name
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from microos._base.arguments import require_seconds, require_str
+from microos._base.python.arguments import require_seconds, require_str
 from microos._base.security.access import ADMIN, ADMIN_READ, Identity
 from microos._base.security.audit import AuditRecord, newest_first
 from microos._kernel.execution.handle import Handle, any_thread

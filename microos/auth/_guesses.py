@@ -34,7 +34,7 @@ from hashlib import blake2b
 from math import ceil
 
 from microos._base import limits
-from microos._base.networks import client_of, network_of
+from microos._base.addresses.networks import client_of, network_of
 from microos.errors import OverloadedError
 
 FAILURE_BURST = 10

@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from microos._base.arguments import require_seconds
-from microos._base.exceptions import MultiStepChange
+from microos._base.failures.exceptions import MultiStepChange
+from microos._base.python.arguments import require_seconds
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
 from microos.auth import _tokens as tokens

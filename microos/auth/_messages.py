@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_str
+from microos._base.python.arguments import require_str
 from microos._base.security.access import AuditContext, Number, Text
 from microos._base.security.policy import EnforcementMode, Rule
 from microos._kernel.consensus.retention import ClockReading

@@ -23,7 +23,7 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS
+from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.security.access import LEEWAY, Identity
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS
+from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.security.access import EXTERNAL_PREFIX, LEEWAY, SCOPE, Identity
 from microos._base.security.grants import parse_grant
 from microos.auth._tokens import invalid_token

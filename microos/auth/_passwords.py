@@ -16,7 +16,7 @@ from collections.abc import Callable
 from hashlib import sha256
 from hmac import compare_digest
 
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos.auth._messages import normalize_name
 from microos.errors import RejectedError

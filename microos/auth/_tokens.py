@@ -33,8 +33,8 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS
-from microos._base.extras import missing_extra
+from microos._base.encoding.codec import DECODE_ERRORS
+from microos._base.python.extras import missing_extra
 from microos._base.security.access import LEEWAY, Identity
 from microos._base.security.keyring import Keyring
 from microos.auth._messages import SigningKey, StoredAccount, TokenProblem

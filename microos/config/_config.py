@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from microos._base.arguments import require_seconds
-from microos._base.hlc import to_unix_time
+from microos._base.python.arguments import require_seconds
 from microos._base.security.audit import AuditRecord
+from microos._base.timing.hlc import to_unix_time
 from microos._base.values import storage_codec_of
 from microos._kernel.execution.handle import (
     Handle,

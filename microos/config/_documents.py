@@ -13,10 +13,10 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_str
-from microos._base.codec import encode_in_order
-from microos._base.hlc import HybridClock
+from microos._base.encoding.codec import encode_in_order
+from microos._base.python.arguments import require_seconds, require_str
 from microos._base.security.access import OWNER_NAME, actor
+from microos._base.timing.hlc import HybridClock
 from microos._base.types import Version
 from microos._base.values import UNTYPED
 from microos._base.values.tags import MARKER

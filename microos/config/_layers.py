@@ -19,7 +19,7 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import encode_in_order
+from microos._base.encoding.codec import encode_in_order
 from microos._base.values.tags import UNSET, is_tag, mark_as_set
 from microos.config._secrets import is_encrypted
 from microos.config._state_machine import is_plain

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from microos._base import limits
-from microos._base.arguments import require_str
+from microos._base.python.arguments import require_str
 from microos.errors import LimitError
 
 DEFAULT = "default"

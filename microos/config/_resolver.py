@@ -15,8 +15,8 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.addresses.urls import redact_url
 from microos._base.telemetry.log_record import log_event
-from microos._base.urls import redact_url
 from microos._base.values import UNTYPED, Codec
 from microos._kernel.execution.watch import Watch, WatchRegistry
 from microos._kernel.kernel import Kernel

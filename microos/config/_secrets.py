@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos.errors import RejectedError
 

@@ -20,9 +20,9 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.extras import missing_extra
+from microos._base.addresses.url_request import request_for
+from microos._base.python.extras import missing_extra
 from microos._base.security.paths import why_untrusted
-from microos._base.url_request import request_for
 from microos.config._layers import SourceReader, encode_documents
 
 TIMEOUT = 10.0

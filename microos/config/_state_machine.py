@@ -23,9 +23,9 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode_in_order
-from microos._base.hlc import to_unix_time
+from microos._base.encoding.codec import Decoder, encode_in_order
 from microos._base.security.audit import AuditRecord, AuditSnapshot, AuditTrail
+from microos._base.timing.hlc import to_unix_time
 from microos._base.types import Revision, SessionId, Version, pack_position
 from microos._base.values.tags import is_tag, mark_as_set
 from microos.config._messages import (

@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from microos._base.codec import DECODE_ERRORS
-from microos._base.duration import duration_seconds
+from microos._base.encoding.codec import DECODE_ERRORS
+from microos._base.timing.duration import duration_seconds
 from microos._base.values import Codec, InvalidValueError
 from microos._base.values.shapes import ANY, RecordField, Shape, members_of, union_of
 

@@ -11,8 +11,8 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds
-from microos._base.codec import Decoder, encode, encode_in_order, type_name
+from microos._base.encoding.codec import Decoder, encode, encode_in_order, type_name
+from microos._base.python.arguments import require_seconds
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import Codec, InvalidValueError, storage_codec_of

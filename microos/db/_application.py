@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel

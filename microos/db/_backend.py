@@ -23,7 +23,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
-from microos._base.arguments import require_str
+from microos._base.python.arguments import require_str
 from microos.errors import MicroosError
 
 FieldKind = Literal["text", "integer", "float", "boolean", "time"]

@@ -25,8 +25,8 @@ from functools import lru_cache
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from microos._base.engine_errors import is_untrusted_certificate
-from microos._base.extras import missing_extra
+from microos._base.failures.engine_errors import is_untrusted_certificate
+from microos._base.python.extras import missing_extra
 from microos.db._address import parse_address
 from microos.db._backend import (
     NEVER,

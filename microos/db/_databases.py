@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 import msgspec
 import trio
 
-from microos._base.arguments import require_count, require_str
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.python.arguments import require_count, require_str
 from microos._base.security.access import acting_as, actor
 from microos._kernel.execution.handle import Handle, any_thread, in_caller, in_node
 from microos._kernel.kernel import Kernel

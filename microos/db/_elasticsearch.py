@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Mapping
 from typing import Any
 
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos.db._address import ServerAddress
 from microos.db._search_engine import (
     REQUEST_TIMEOUT,

@@ -1,11 +1,11 @@
-"""Turns a driver's exceptions into microos errors, by the rule in `_base/engine_errors.py`."""
+"""Turns a driver's exceptions into ours, by the rule in `_base/failures/engine_errors.py`."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
 
-from microos._base.engine_errors import connection_error
+from microos._base.failures.engine_errors import connection_error
 from microos._base.telemetry.log_record import safe_str
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
 

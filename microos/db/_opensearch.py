@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos.db._address import ServerAddress
 from microos.db._search_engine import (
     REQUEST_TIMEOUT,

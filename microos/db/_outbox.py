@@ -27,9 +27,9 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.codec import encode
-from microos._base.hashing import u64
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import u64
+from microos._base.timing.clock import Clock
 from microos.db._backend import MUST_NOT_EXIST, NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
 from microos.db._messages import TableDefinition
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError, UncertainError

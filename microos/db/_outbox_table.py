@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 import trio
 
 from microos._base import limits
-from microos._base.callbacks import in_context
-from microos._base.hashing import xxh3
+from microos._base.concurrency.callbacks import in_context
+from microos._base.encoding.hashing import xxh3
 from microos._kernel.execution.portal.activity import activity_context
 from microos._kernel.kernel import Kernel
 from microos.db._application import ApplicationFinder

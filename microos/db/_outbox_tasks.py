@@ -30,8 +30,8 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import Decoder
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder
+from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.batches import in_batches

@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Any
 
-from microos._base.engine_errors import is_untrusted_certificate
+from microos._base.failures.engine_errors import is_untrusted_certificate
 from microos.db._address import ServerAddress, parse_address
 from microos.db._backend import FieldKind, FieldKinds, RowQuery, RowWrite, StoredRow, index_value
 from microos.db._errors import UncertainWriteError

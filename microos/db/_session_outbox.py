@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
-from microos._base.codec import encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import xxh3
 from microos._base.values.times import Duration, Instant
 from microos._kernel.execution.portal.proxy import handle_of
 from microos.db._outbox_tasks import OutboxTask, id_prefix, topic_of

@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from microos._base import limits
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos.db._backend import (
     MUST_NOT_EXIST,
     NEVER,

@@ -24,8 +24,8 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from inspect import signature
 from typing import Any
 
-from microos._base.engine_errors import is_rejected_login
-from microos._base.extras import missing_extra
+from microos._base.failures.engine_errors import is_rejected_login
+from microos._base.python.extras import missing_extra
 from microos.errors import (
     MicroosError,
     RejectedError,

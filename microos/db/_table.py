@@ -20,8 +20,8 @@ from uuid import UUID
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_str
-from microos._base.codec import Decoder, type_name
+from microos._base.encoding.codec import Decoder, type_name
+from microos._base.python.arguments import require_seconds, require_str
 from microos._base.values import UNTYPED, Codec, InvalidValueError, storage_codec_of
 from microos._base.values.shapes import Shape, members_of
 from microos._kernel.execution.handle import Handle, any_thread, in_caller

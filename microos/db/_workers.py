@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import OverloadedError
 

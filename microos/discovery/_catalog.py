@@ -16,8 +16,8 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.codec import encode
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.codec import encode
 from microos._base.types import Address
 from microos._kernel.execution.watch import WatchRegistry
 from microos._kernel.kernel import Kernel

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
+from microos._base.encoding.codec import DECODE_ERRORS, ENCODE_ERRORS, encode
+from microos._base.timing.clock import Clock
 from microos._base.values.schemas import is_too_deep
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.execution.iterator import ClosableIterator, Release

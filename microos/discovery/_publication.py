@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import trio
 
-from microos._base.networks import parse_ip
+from microos._base.addresses.networks import parse_ip
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address
 from microos._kernel.kernel import Kernel

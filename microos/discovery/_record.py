@@ -5,7 +5,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._kernel.membership.health import Health, health_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember

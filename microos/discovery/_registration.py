@@ -12,10 +12,10 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.addresses.urls import redact_url
+from microos._base.encoding.codec import encode
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.types import Address, BootId, NodeId, is_loopback_host
-from microos._base.urls import redact_url
 from microos.errors import ConflictError, LimitError
 
 NODE_PREFIX = "http:"

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import ADMIN, REGISTER_PREFIX, AuditContext
 from microos._base.types import NodeId, is_loopback_host
 from microos._kernel.kernel import Kernel

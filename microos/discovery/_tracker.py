@@ -15,13 +15,13 @@ from functools import cache, partial
 import trio
 from msgspec.structs import replace
 
-from microos._base.backoff import Backoff
-from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import EXTERNAL_PREFIX
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.timing.backoff import Backoff
+from microos._base.timing.clock import next_second
 from microos._base.types import NodeId, region_of
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel

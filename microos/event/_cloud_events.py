@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 
-from microos._base.jsonable import to_jsonable
+from microos._base.encoding.jsonable import to_jsonable
 from microos._base.telemetry.trace_context import format_traceparent
 from microos.event._record import Event
 

@@ -14,8 +14,8 @@ from math import inf
 from typing import Any, TypeVar, overload
 
 from microos._base import limits
-from microos._base.arguments import require_count, require_seconds, require_str
-from microos._base.exceptions import MultiStepChange
+from microos._base.failures.exceptions import MultiStepChange
+from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.security.access import ADMIN
 from microos._base.values import UNTYPED
 from microos._kernel.execution.handle import Handle, any_thread

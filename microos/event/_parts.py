@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from microos._base.arguments import require_seconds
+from microos._base.python.arguments import require_seconds
 from microos._kernel.kernel import Kernel
 from microos.discovery._eligibility import Eligibility
 from microos.errors import UnavailableError

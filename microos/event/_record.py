@@ -6,8 +6,8 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS, Decoder, encode, encode_in_order, type_name
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import DECODE_ERRORS, Decoder, encode, encode_in_order, type_name
+from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.trace_context import unpack_headers
 from microos._base.values import Codec
 from microos.errors import RejectedError

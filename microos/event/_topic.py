@@ -20,7 +20,7 @@ from typing import Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_str
+from microos._base.python.arguments import require_str
 from microos._base.security.access import ADMIN_READ, RESERVED_PREFIXES, Authorizer, actor
 from microos.errors import LimitError, RejectedError, UnauthorizedError
 

@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.telemetry.span import EVENT_ID
 from microos._base.values import Codec, codec_of
 from microos._base.values.times import Duration, Instant

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_str
-from microos._base.codec import DECODE_ERRORS, encode
+from microos._base.encoding.codec import DECODE_ERRORS, encode
+from microos._base.python.arguments import require_str
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span import EVENT_ID

@@ -30,7 +30,7 @@ from math import inf
 from typing import Any
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Address, NodeId, RandomSource
 from microos.errors import LimitError, RejectedError
 from microos.gossip import diagnostics

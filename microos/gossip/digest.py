@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from microos._base.codec import encode
-from microos._base.hashing import u64
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import u64
 from microos._base.types import NodeId
 
 BUCKETS = 16

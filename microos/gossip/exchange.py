@@ -17,8 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from microos._base.backoff import jittered
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
+from microos._base.timing.backoff import jittered
 from microos._base.types import Address, NodeId
 from microos.gossip import diagnostics, reconnect
 from microos.gossip.digest import bucket_of

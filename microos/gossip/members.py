@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from microos._base.hashing import u64
+from microos._base.encoding.hashing import u64
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.digest import TableDigest, member_hash
 

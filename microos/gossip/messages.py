@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.codec import BatchDecoder, Decoder
+from microos._base.encoding.codec import BatchDecoder, Decoder
 from microos._base.types import Address, BootId, Incarnation, NodeId
 
 PAGE_BYTES = limits.FRAME_SMALL - 4 * limits.KIB

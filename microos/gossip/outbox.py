@@ -8,7 +8,7 @@ trailer. Messages are never fragmented; larger payloads are sent over links.
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Address, NodeId
 from microos.gossip.broadcast import HEADER_SIZE, MESSAGES_MAX, BroadcastQueue, pack
 from microos.gossip.diagnostics import GossipDiagnostic

@@ -18,7 +18,7 @@ from math import ceil
 
 import msgspec
 
-from microos._base.backoff import Backoff, jittered
+from microos._base.timing.backoff import Backoff, jittered
 from microos._base.types import Address, NodeId, RandomSource
 
 SEEDS_MAX = 256

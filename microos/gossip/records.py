@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base import limits
-from microos._base.hashing import u64
+from microos._base.encoding.hashing import u64
 from microos._base.types import NodeId
 from microos.gossip import diagnostics
 from microos.gossip.members import MemberEntry

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import ceil
 
-from microos._base.backoff import jittered
+from microos._base.timing.backoff import jittered
 from microos._base.types import Address
 from microos.gossip.members import CLIENT, MemberEntry, MemberState
 from microos.gossip.prober import Prober

@@ -20,8 +20,8 @@ from math import inf
 from typing import Any
 
 from microos._base import limits
-from microos._base.codec import encode
-from microos._base.timers import TimerHeap
+from microos._base.encoding.codec import encode
+from microos._base.timing.timers import TimerHeap
 from microos._base.types import Address, BootId, Incarnation, NodeId, RandomSource
 from microos.gossip import diagnostics
 from microos.gossip.awareness import Awareness

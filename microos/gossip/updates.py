@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import LEAP_INTERVAL, Address, BootId, Incarnation, NodeId
 from microos.gossip import diagnostics, reconnect
 from microos.gossip.members import (

@@ -5,7 +5,7 @@ To run a node inside a web framework, see `microos.integrations`.
 
 from typing import TYPE_CHECKING
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.http._application import create_app

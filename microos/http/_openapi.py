@@ -17,7 +17,7 @@ from urllib.parse import quote
 import msgspec
 import msgspec.inspect
 
-from microos._base.fields import field_docstrings
+from microos._base.python.fields import field_docstrings
 from microos._base.values.schemas import Schema, map_references
 from microos._base.version import microos_version
 from microos._node.admin.operations.service_statistics import checked_schema, signature_of

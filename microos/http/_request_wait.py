@@ -14,8 +14,8 @@ from collections.abc import Callable, MutableMapping
 from math import inf
 from typing import Any
 
-from microos._base.internals import read_internal
-from microos._base.platform import tcp_silence
+from microos._base.process.platform import tcp_silence
+from microos._base.python.internals import read_internal
 from microos._base.security.web_request import WebRequest
 from microos.http._listen_queue import HARMLESS_WAIT, Wait
 

@@ -14,7 +14,7 @@ from requests.adapters import BaseAdapter, HTTPAdapter
 from requests.cookies import extract_cookies_to_jar
 from urllib3.exceptions import NewConnectionError
 
-from microos._base.internals import read_internal
+from microos._base.python.internals import read_internal
 from microos.router._http_address import InstanceAddress
 from microos.router._http_call import HttpCall, is_service
 

@@ -11,7 +11,7 @@ from math import inf
 
 import msgspec
 
-from microos._base.shedding import (
+from microos._base.overload.shedding import (
     EVIDENCE_LIFETIME,
     HARMLESS_SHARE,
     ROUND_REQUESTS,

@@ -26,9 +26,9 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
-from microos._base.networks import client_of
+from microos._base.addresses.networks import client_of
+from microos._base.overload.shedding import RETRY_AFTER, Admission, LoadShedder
 from microos._base.security.web_request import RequestSender
-from microos._base.shedding import RETRY_AFTER, Admission, LoadShedder
 from microos._base.telemetry.durations import SERVER_ERROR
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.current_node import hosting_node, nodes

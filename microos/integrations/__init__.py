@@ -3,7 +3,7 @@
 Each integration is a module that you import by name, such as `microos.integrations.fastapi`.
 """
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 
 __all__: list[str] = []
 

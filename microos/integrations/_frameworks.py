@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import Any
 
 from microos import blocking
-from microos._base.exceptions import is_overload, origin_of, release_frames
+from microos._base.failures.exceptions import is_overload, origin_of, release_frames
 from microos._base.telemetry.durations import (
     FAILED,
     MISMATCH_STATUSES,

@@ -12,8 +12,8 @@ from datetime import timedelta
 from math import inf
 from typing import Any
 
-from microos._base.exports import dir_of_exports
-from microos._base.extras import missing_extra
+from microos._base.python.exports import dir_of_exports
+from microos._base.python.extras import missing_extra
 from microos.errors import LimitError
 from microos.integrations._buckets import HASHED, hashed, require_usable_name
 from microos.integrations._frameworks import logger

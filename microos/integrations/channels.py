@@ -13,9 +13,9 @@ import re
 from collections.abc import Coroutine, Mapping
 from typing import Any, ClassVar, TypeVar
 
-from microos._base import shared_state
-from microos._base.exports import dir_of_exports
-from microos._base.extras import missing_extra
+from microos._base.concurrency import shared_state
+from microos._base.python.exports import dir_of_exports
+from microos._base.python.extras import missing_extra
 from microos._base.values import UNTYPED
 from microos._kernel.execution.portal.event_loop import run_from_any_loop
 from microos._kernel.execution.portal.proxy import handle_of

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Annotated
 
 from microos import blocking
-from microos._base.exports import dir_of_exports
-from microos._base.extras import missing_extra
+from microos._base.python.exports import dir_of_exports
+from microos._base.python.extras import missing_extra
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._node.node import Node, current_node

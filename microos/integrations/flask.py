@@ -9,8 +9,8 @@ from typing import Any
 from microos import blocking
 from microos._base import app_server
 from microos._base.app_name import declare_web_application
-from microos._base.exports import dir_of_exports
-from microos._base.extras import missing_extra
+from microos._base.python.exports import dir_of_exports
+from microos._base.python.extras import missing_extra
 from microos._base.test_runs import current_test_run
 from microos._kernel.execution.current_node import nodes, using_node
 from microos._kernel.workers.secret_keys import declare_secret_keys

@@ -11,8 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from microos._base.exports import dir_of_exports
-from microos._base.extras import missing_extra
+from microos._base.python.exports import dir_of_exports
+from microos._base.python.extras import missing_extra
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos.errors import MicroosError
 from microos.integrations._buckets import hashed, require_usable_name, run_with_node

@@ -23,8 +23,8 @@ import trio
 from microos import aio
 from microos._base import app_server
 from microos._base.app_name import declare_web_application
-from microos._base.exports import dir_of_exports
-from microos._base.extras import missing_extra
+from microos._base.python.exports import dir_of_exports
+from microos._base.python.extras import missing_extra
 from microos._base.telemetry.span_recorder import internal_work
 from microos._kernel.execution.current_node import hosting_node, using_node
 from microos._node.startup.open import open as open_under_trio

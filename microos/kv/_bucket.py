@@ -27,10 +27,10 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds
-from microos._base.clock import Clock
-from microos._base.codec import type_name
+from microos._base.encoding.codec import type_name
+from microos._base.python.arguments import require_seconds
 from microos._base.security.access import RESERVED_PREFIXES, Authorizer
+from microos._base.timing.clock import Clock
 from microos._base.types import Version
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._kernel.execution.handle import (

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from microos._base import limits
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.iterator import ClosableIterator
 from microos.errors import RejectedError, UnavailableError

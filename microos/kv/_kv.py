@@ -8,7 +8,7 @@ from typing import Any, TypeVar, overload
 
 import msgspec
 
-from microos._base.arguments import require_bool, require_seconds
+from microos._base.python.arguments import require_bool, require_seconds
 from microos._base.types import NodeId
 from microos._kernel.execution.handle import Handle, any_thread, reusable
 from microos._kernel.kernel import Kernel

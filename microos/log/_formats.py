@@ -19,11 +19,11 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.exceptions import redact_pydantic_input
+from microos._base.addresses.urls import redact_urls
+from microos._base.failures.exceptions import redact_pydantic_input
 from microos._base.telemetry.identity import identity
 from microos._base.telemetry.log_record import LogRecord, escape_for_terminal, safe_str
 from microos._base.telemetry.span_recorder import current_span
-from microos._base.urls import redact_urls
 from microos.log._logger import StructuredMessage, format_message, level_number
 
 NODE_LOGGER = "microos"

@@ -32,7 +32,8 @@ from uuid import UUID
 import trio
 from tblib import pickling_support  # type: ignore[import-untyped]
 
-from microos._base import limits, platform
+from microos._base import limits
+from microos._base.process import platform
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error
 from microos.log._formats import (

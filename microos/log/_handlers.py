@@ -26,8 +26,8 @@ from logging.handlers import (
 )
 from typing import Any
 
-from microos._base import platform
-from microos._base.internals import read_internal
+from microos._base.process import platform
+from microos._base.python.internals import read_internal
 
 
 def all_loggers() -> list[logging.Logger]:

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos.config._config import Config
 
 DOCUMENT = "log-levels"

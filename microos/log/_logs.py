@@ -7,7 +7,7 @@ from math import inf
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._kernel.calls.broadcast import ClusterQuery
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.execution.handle import Handle

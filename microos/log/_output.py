@@ -25,7 +25,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.telemetry.background_sender import BackgroundSender, drain, flush
 from microos._base.telemetry.identity import identity
 from microos._base.telemetry.log_record import LogRecord, safe_str

@@ -26,7 +26,7 @@ from time import monotonic
 from traceback import walk_tb
 
 from microos._base import limits
-from microos._base.exceptions import is_load_symptom, unwrap_group
+from microos._base.failures.exceptions import is_load_symptom, unwrap_group
 from microos._base.telemetry.log_record import describe_error, safe_str
 from microos._base.telemetry.tracebacks import capture_traceback, stacks_of
 from microos.errors import NoMemberError, RemoteError

@@ -12,7 +12,7 @@ a StatsD daemon, or `OtlpExporter` to push them to an OpenTelemetry collector.
 
 from typing import TYPE_CHECKING
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 from microos._base.telemetry import process_metrics
 from microos._base.telemetry.metric_registry import registry
 

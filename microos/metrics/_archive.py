@@ -18,7 +18,7 @@ from functools import partial
 import msgspec
 import trio
 
-from microos._base.codec import encode_in_order
+from microos._base.encoding.codec import encode_in_order
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._kernel.calls.incoming import IncomingCall

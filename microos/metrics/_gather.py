@@ -18,8 +18,8 @@ import trio
 from msgspec import Raw
 from msgspec.structs import replace
 
-from microos._base.codec import Decoder, encode_in_order
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder, encode_in_order
+from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.span_recorder import INTERNAL

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import msgspec
 
-from microos._base.codec import Decoder, encode, encode_in_order
-from microos._base.platform import resident_memory
+from microos._base.encoding.codec import Decoder, encode, encode_in_order
+from microos._base.process.platform import resident_memory
 from microos._base.telemetry.durations import FAILED, REJECTED, SERIES_TTL, SHED, SpanDurations
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.telemetry.process_metrics import cpu_time

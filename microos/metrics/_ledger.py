@@ -27,7 +27,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode_in_order
+from microos._base.encoding.codec import Decoder, encode_in_order
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.types import BootId, NodeId
 from microos._kernel.kernel import Kernel

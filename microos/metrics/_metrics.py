@@ -11,13 +11,13 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from microos._base.clock import next_second
-from microos._base.exceptions import error_from_name
+from microos._base.failures.exceptions import error_from_name
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.durations import FAILED, OK, SHED
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric_registry import MetricFamily, Sample, process_registry
 from microos._base.telemetry.span import CANCELLED
+from microos._base.timing.clock import next_second
 from microos._kernel.execution.handle import Handle
 from microos._kernel.kernel import Kernel
 from microos.errors import UnavailableError

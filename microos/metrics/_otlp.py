@@ -12,13 +12,13 @@ import os
 import time
 from typing import Any
 
-from microos._base.extras import missing_extra
+from microos._base.addresses.urls import redact_url
+from microos._base.python.extras import missing_extra
 from microos._base.telemetry.background_sender import untraced
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.identity import identity
 from microos._base.telemetry.metric import START_TIME_NS
 from microos._base.telemetry.metric_registry import MetricFamily, Registry, registry
-from microos._base.urls import redact_url
 from microos._base.version import microos_version
 from microos.metrics._sender import PeriodicExporter
 

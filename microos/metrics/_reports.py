@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.telemetry.distribution import FACTOR, Distribution
 from microos._base.telemetry.metric_registry import MetricFamily
 from microos._base.types import BootId, NodeId

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 from typing import Self
 
+from microos._base.addresses.urls import redact_urls
 from microos._base.telemetry.background_sender import PeriodicSender, flush
 from microos._base.telemetry.metric_registry import MetricFamily, Registry
-from microos._base.urls import redact_urls
 
 _logger = logging.getLogger("microos.metrics")
 

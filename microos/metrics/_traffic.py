@@ -18,7 +18,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
-from microos._base.codec import Decoder, encode_in_order
+from microos._base.encoding.codec import Decoder, encode_in_order
 from microos._base.security.access import PEERING_CALLER
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.durations import FACTOR

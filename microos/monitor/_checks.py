@@ -22,10 +22,10 @@ from typing import Any, Literal
 import msgspec
 import trio
 
-from microos._base.backoff import jittered
-from microos._base.clock import Clock
-from microos._base.exceptions import release_frames
+from microos._base.failures.exceptions import release_frames
 from microos._base.telemetry.log_record import log_event, safe_str
+from microos._base.timing.backoff import jittered
+from microos._base.timing.clock import Clock
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health
 from microos.discovery._eligibility import Eligibility

@@ -9,9 +9,9 @@ from statistics import median_low
 from typing import NamedTuple
 
 from microos._base import limits
+from microos._base.addresses.urls import engine_kind
 from microos._base.telemetry.log_record import LogRecord
 from microos._base.types import is_loopback_host, region_of
-from microos._base.urls import engine_kind
 from microos.event._log.local import disk_reserve
 from microos.monitor._findings import UNKNOWN_TIME, Finding, Level, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot

@@ -13,8 +13,8 @@ the advertised address only to a ready node, so that waiting for the dial-back w
 import msgspec
 import trio
 
-from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.clock import next_second
 from microos._base.types import Address, NodeId, is_loopback
 from microos._kernel.kernel import Kernel
 from microos._kernel.net.handshake import Hello, PathRequest

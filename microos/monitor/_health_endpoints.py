@@ -15,7 +15,7 @@ from contextlib import suppress
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos.monitor._reports import HealthReports

@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import Health
 from microos._kernel.observability.diagnostics import NodeReady

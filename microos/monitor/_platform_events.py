@@ -32,7 +32,7 @@ from typing import Annotated, Any
 import msgspec
 import trio
 
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.types import NodeId
 from microos._kernel.calls.incoming import IncomingCall

@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.types import Address, NodeId
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.driver import ECHO_PREFIX

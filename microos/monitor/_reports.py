@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.security.access import AccessDenied
 from microos._base.telemetry import process_metrics as process
 from microos._base.version import microos_version

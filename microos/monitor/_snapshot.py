@@ -19,7 +19,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._base.types import NodeId
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import CpuSupply, health_of

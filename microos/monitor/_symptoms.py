@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._kernel.kernel import Kernel
 from microos.config._value import DeclaredValues
 from microos.errors import NoQuorumError, RemoteProtocolError

@@ -41,7 +41,7 @@ from math import inf
 
 import msgspec
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._base.types import Index, NodeId, region_of
 from microos.raft.bootstrap import voters_for
 from microos.raft.entry import Configuration, ConfigurationChange

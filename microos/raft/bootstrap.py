@@ -34,9 +34,9 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from microos._base.backoff import jittered
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import xxh3
+from microos._base.timing.backoff import jittered
 from microos._base.types import (
     LEAP,
     LEAP_INTERVAL,

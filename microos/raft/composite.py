@@ -20,8 +20,8 @@ from itertools import chain
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import xxh3
 from microos._base.types import Index, SessionId
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import (

@@ -22,7 +22,7 @@ from __future__ import annotations
 import math
 from enum import Enum
 
-from microos._base.backoff import jittered
+from microos._base.timing.backoff import jittered
 from microos._base.types import Index, NodeId, RandomSource, Term
 from microos.raft.entry import Configuration, HardState
 from microos.raft.log import RaftLog

@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.types import Index, NodeId, Term
 
 NO_SESSION = 0

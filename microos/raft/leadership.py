@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.raft import configuration as configurations
 from microos.raft.diagnostics import RaftDiagnostic

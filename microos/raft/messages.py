@@ -27,7 +27,7 @@ import msgspec
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.types import INDEX_BITS, Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.configuration import is_valid

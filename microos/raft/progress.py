@@ -25,8 +25,8 @@ from collections import deque
 from dataclasses import dataclass
 from enum import Enum
 
+from microos._base.overload.window import TransferWindow
 from microos._base.types import Index
-from microos._base.window import TransferWindow
 
 
 class ProgressState(Enum):

@@ -24,8 +24,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from microos._base.overload.window import TransferWindow
 from microos._base.types import Index, NodeId, Term
-from microos._base.window import TransferWindow
 from microos.raft.configuration import voters
 from microos.raft.diagnostics import (
     BacktrackingStarted,

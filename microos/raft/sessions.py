@@ -27,7 +27,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.types import BootId, NodeId, SessionId, pack_position
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import CommandStamp, LogCommand, decode_command

@@ -12,8 +12,8 @@ from typing import Generic, Protocol, TypeVar, get_args
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
-from microos._base.exceptions import error_from_name, public_error_name
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.failures.exceptions import error_from_name, public_error_name
 from microos._base.types import SessionId
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.raft.entry import CommandStamp

@@ -7,7 +7,7 @@ This API is provisional, so it may change in any minor release. See docs/librari
 
 from typing import TYPE_CHECKING
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos._base.types import NodeId

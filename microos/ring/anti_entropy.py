@@ -38,8 +38,8 @@ from math import ceil, inf
 import msgspec
 
 from microos._base import limits
-from microos._base.backoff import jittered
-from microos._base.hlc import COUNTER_BITS
+from microos._base.timing.backoff import jittered
+from microos._base.timing.hlc import COUNTER_BITS
 from microos.ring.entry import version_bytes
 from microos.ring.messages import AnyRingResponse, CompareDigestsRequest, CompareDigestsResponse
 from microos.ring.quorum import sources_needed

@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from msgspec import field
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId, Version
 from microos.errors import (
     ConflictError,

@@ -29,7 +29,7 @@ from msgspec import field
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.exceptions import error_from_name
+from microos._base.failures.exceptions import error_from_name
 from microos._base.types import NodeId, Version
 from microos.errors import MicroosError, OverloadedError
 from microos.ring.conditional_write import uncertain_error

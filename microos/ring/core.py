@@ -19,7 +19,6 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.deadlines import DeadlineQueue
 from microos._base.types import BootId, NodeId, RandomSource, Revision, Version, is_in_region
 from microos.errors import (
     MicroosError,
@@ -36,6 +35,7 @@ from microos.ring.coordination import (
     coordinator_overloaded_error,
     coordinator_response,
 )
+from microos.ring.deadlines import DeadlineQueue
 from microos.ring.entry import (
     CONDITIONAL,
     HEADER_SIZE,

@@ -51,7 +51,7 @@ from struct import error as LayoutError
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import BootId, Incarnation, NodeId, Revision, region_of
 from microos.errors import RemoteProtocolError
 from microos.ring.diagnostics import (

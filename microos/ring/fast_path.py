@@ -35,7 +35,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos._base.types import NodeId
 from microos.ring.entry import (
     VERSION_SIZE,

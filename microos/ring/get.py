@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from msgspec import field
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos.errors import NoQuorumError
 from microos.ring.entry import is_conditional, is_newer
 from microos.ring.messages import (

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from microos._base.codec import DECODE_ERRORS, encode
+from microos._base.encoding.codec import DECODE_ERRORS, encode
 from microos.errors import MicroosError, RejectedError
 from microos.ring.conditional_write import ConditionalWrite, live_version_of, queue_timeout_error
 from microos.ring.entry import (

@@ -50,7 +50,7 @@ from typing import Annotated, Any
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.types import NodeId
 from microos.errors import RemoteProtocolError
 from microos.ring.entry import EXPIRY_MAX, HEADER_SIZE, NO_HEAD, VERSION_SIZE

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from microos._base import limits
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId, RandomSource, Version
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
 from microos.ring.entry import from_wire, is_newer, is_tombstone, to_wire

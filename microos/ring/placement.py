@@ -40,7 +40,7 @@ from math import ceil
 from typing import NamedTuple, TypeVar
 
 from microos._base import limits
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos._base.types import NodeId
 from microos.ring.ring import SLOTS, RingMember
 

@@ -57,7 +57,7 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base import limits
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId
 from microos.ring.diagnostics import PlannerDiagnostic, RingRemovalsHeld
 from microos.ring.epochs import (

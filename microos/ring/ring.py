@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 import msgspec
 
 from microos._base import limits
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos._base.types import BootId, Incarnation, NodeId, Revision
 
 SLOTS = limits.RING_SLOTS

@@ -14,8 +14,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
 from microos._base import limits
+from microos._base.overload.window import TransferWindow
 from microos._base.types import RandomSource
-from microos._base.window import TransferWindow
 from microos.ring.entry import is_conditional, is_evictable, is_tombstone, to_wire, version_of
 from microos.ring.messages import (
     AnyRingResponse,

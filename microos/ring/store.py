@@ -28,8 +28,8 @@ from typing import Any
 
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
-from microos._base.deadlines import DeadlineQueue
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
+from microos.ring.deadlines import DeadlineQueue
 from microos.ring.entry import (
     EVICTABLE,
     FLAGS_OFFSET,

@@ -44,7 +44,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import force_setattr, replace
 
-from microos._base.hlc import COUNTER_BITS
+from microos._base.timing.hlc import COUNTER_BITS
 from microos._base.types import NodeId
 from microos.ring.entry import expiry_of, to_wire
 from microos.ring.messages import (

@@ -10,12 +10,12 @@ An incorrect wall clock at startup affects the numeric values of versions, but n
 write always receives a higher version than any write that was acknowledged before it started.
 
 Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The timestamp format is defined in
-`_base/hlc.py`.
+`_base/timing/hlc.py`.
 """
 
 from __future__ import annotations
 
-from microos._base.hlc import COUNTER_BITS
+from microos._base.timing.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
 
 STAMP_MAX = 3 << 61

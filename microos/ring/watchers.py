@@ -16,8 +16,8 @@ from math import inf
 from typing import NamedTuple
 
 from microos._base import limits
-from microos._base.deadlines import DeadlineQueue
 from microos._base.types import NodeId
+from microos.ring.deadlines import DeadlineQueue
 from microos.ring.messages import PollKeysRequest, ReplicaCode, WatchKeysRequest
 
 POLL_SECONDS = 5.0

@@ -15,8 +15,8 @@ from typing import Literal
 
 import msgspec
 
-from microos._base import shared_state
-from microos._base.exceptions import TIMED_OUT_IN_QUEUE, is_overload, origin_of
+from microos._base.concurrency import shared_state
+from microos._base.failures.exceptions import TIMED_OUT_IN_QUEUE, is_overload, origin_of
 from microos._base.telemetry.durations import FAILED, is_mismatch, outcome_of
 from microos._base.types import NodeId
 from microos.discovery._instance import Instance

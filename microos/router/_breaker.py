@@ -35,7 +35,7 @@ from types import MappingProxyType
 
 import msgspec
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._base.types import RandomSource
 from microos.router._pick import Candidate
 from microos.router._policy import Breaker

@@ -24,8 +24,8 @@ from typing import Any
 
 import msgspec
 
-from microos._base import shared_state
-from microos._base.exceptions import is_overload, is_raised_as
+from microos._base.concurrency import shared_state
+from microos._base.failures.exceptions import is_overload, is_raised_as
 from microos._base.security.access import Authorizer, actor, current_identity
 from microos._base.telemetry.durations import SpanDurations, is_mismatch
 from microos._base.telemetry.log_record import safe_str

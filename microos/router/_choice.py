@@ -19,7 +19,7 @@ from functools import cached_property
 from http import HTTPStatus
 from types import TracebackType
 
-from microos._base import shared_state
+from microos._base.concurrency import shared_state
 from microos._base.telemetry.durations import (
     FAILED,
     MISMATCH_STATUSES,

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome
 from microos.discovery._instance import forwarder_of

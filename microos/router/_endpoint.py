@@ -8,9 +8,9 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
-from microos._base import shared_state
-from microos._base.callbacks import do_nothing
-from microos._base.fields import closest_name
+from microos._base.concurrency import shared_state
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.python.fields import closest_name
 from microos._base.telemetry.durations import FAILED, outcome_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import RecordedSpan

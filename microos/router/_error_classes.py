@@ -29,7 +29,7 @@ from typing import Any, ClassVar, get_origin, get_type_hints
 
 import msgspec
 
-from microos._base.exceptions import ORIGIN, RAISED_AS, TASK_OUTCOME, is_microos_module
+from microos._base.failures.exceptions import ORIGIN, RAISED_AS, TASK_OUTCOME, is_microos_module
 from microos._base.telemetry.log_record import safe_str
 from microos._base.values import UNTYPED, Codec, codec_of
 from microos._base.values.secrets import MASK, add_marker, mask, split_marker

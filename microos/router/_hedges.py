@@ -25,9 +25,9 @@ from math import inf
 
 import msgspec
 
-from microos._base import shared_state
-from microos._base.callbacks import do_nothing
-from microos._base.exceptions import is_overload
+from microos._base.concurrency import shared_state
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.failures.exceptions import is_overload
 from microos._base.telemetry.span import CANCELLED
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome, OutcomeWaiter

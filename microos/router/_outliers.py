@@ -28,8 +28,8 @@ from typing import Annotated
 
 import msgspec
 
-from microos._base.backoff import Backoff
-from microos._base.hashing import u64
+from microos._base.encoding.hashing import u64
+from microos._base.timing.backoff import Backoff
 from microos._base.types import RandomSource
 from microos.router._comparison import KEYS_MAX, Comparison
 

@@ -12,7 +12,7 @@ Source: Beyer et al., "Site Reliability Engineering" (2016), ch. 21, "Handling O
 
 from math import inf
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 
 MEMORY = 1.0
 """Seconds for which a rejection or a completed call describes an instance."""

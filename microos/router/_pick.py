@@ -44,9 +44,9 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
-from microos._base.backoff import Backoff
-from microos._base.callbacks import do_nothing
-from microos._base.hashing import u64
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.hashing import u64
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId, RandomSource
 from microos.router._overload import InstanceQueue
 from microos.rpc.messages import DRAINING, LoadReport

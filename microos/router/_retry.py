@@ -36,8 +36,8 @@ Reliability Engineering" (2016), ch. 22, retries.
 
 from __future__ import annotations
 
-from microos._base.backoff import Backoff
-from microos._base.exceptions import is_overload, is_raised_as
+from microos._base.failures.exceptions import is_overload, is_raised_as
+from microos._base.timing.backoff import Backoff
 from microos._base.types import RandomSource
 from microos.errors import (
     LeaseLostError,

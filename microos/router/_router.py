@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from microos._base import shared_state
+from microos._base.concurrency import shared_state
 from microos._base.telemetry.span_recorder import current_span
 from microos._kernel.execution.handle import Handle
 from microos.errors import MicroosError, RemoteError, UnavailableError

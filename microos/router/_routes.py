@@ -20,9 +20,9 @@ from typing import Any
 
 import msgspec
 
-from microos._base.arguments import require_str
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.limits import KEY_SIZE
+from microos._base.python.arguments import require_str
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import OpenSpan
 from microos._base.telemetry.trace_context import with_split_entry

@@ -9,7 +9,8 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping,
 from functools import cached_property, partial
 from typing import Any
 
-from microos._base import limits, shared_state
+from microos._base import limits
+from microos._base.concurrency import shared_state
 from microos._base.telemetry.durations import CallDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.telemetry.trace_context import RemoteParent

@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from microos._base.arguments import require_str
+from microos._base.python.arguments import require_str
 from microos.discovery._instance import Instance
 
 Fallback = Literal["none", "any"]

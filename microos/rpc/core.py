@@ -48,7 +48,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.errors import (
     LimitError,
     MicroosError,

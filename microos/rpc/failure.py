@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict, replace
 
-from microos._base.codec import DECODE_ERRORS, encode
-from microos._base.exceptions import ORIGIN, error_from_name, origin_of, public_error_name
+from microos._base.encoding.codec import DECODE_ERRORS, encode
+from microos._base.failures.exceptions import ORIGIN, error_from_name, origin_of, public_error_name
 from microos.errors import MicroosError, _causes
 from microos.rpc.messages import (
     CAUSES_MAX,

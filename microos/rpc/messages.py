@@ -32,7 +32,7 @@ import msgspec
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 
 FOREVER_MS = (1 << 32) - 1
 """The time budget that means "no deadline"."""

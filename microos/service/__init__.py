@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos._endpoints.remote import Caller, Remote, RemoteStream, in_cluster, remote

@@ -18,7 +18,7 @@ from typing import Any
 import trio
 
 from microos._base import limits
-from microos._base.exceptions import unwrap_group
+from microos._base.failures.exceptions import unwrap_group
 from microos._base.telemetry.log_record import log_event, safe_str
 from microos._kernel.execution.current_node import hosting_node
 from microos._kernel.execution.portal.proxy import handle_of

@@ -36,9 +36,9 @@ from types import MappingProxyType
 from typing import Any, Literal, TypeVar, Unpack, overload
 
 from microos._base import limits
-from microos._base.arguments import require_count, require_seconds, require_str
+from microos._base.python.arguments import require_count, require_seconds, require_str
+from microos._base.python.signatures import signature_of
 from microos._base.security.access import check_scope_name
-from microos._base.signatures import signature_of
 from microos._base.values import Codec
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit

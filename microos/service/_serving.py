@@ -37,10 +37,9 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing, in_context
-from microos._base.clock import Clock
-from microos._base.codec import encode
-from microos._base.exceptions import (
+from microos._base.concurrency.callbacks import do_nothing, in_context
+from microos._base.encoding.codec import encode
+from microos._base.failures.exceptions import (
     RESULT_MISMATCH,
     TASK_OUTCOME,
     TIMED_OUT_IN_QUEUE,
@@ -63,6 +62,7 @@ from microos._base.security.access import (
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event
 from microos._base.telemetry.span_recorder import current_span
+from microos._base.timing.clock import Clock
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import BY_SERVICE, RateLimiter
 from microos._endpoints.types import is_async, require_awaited

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 import trio
 from msgspec.structs import replace
 
-from microos._base.clock import next_second
 from microos._base.security.access import (
     EXTERNAL_PREFIX,
     REGISTER_PREFIX,
@@ -26,6 +25,7 @@ from microos._base.security.access import (
     on_behalf_of,
 )
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos.auth._state_machine import AuthStateMachine
 from microos.discovery._registration import HttpSubscription, Registration, RegistrationKey

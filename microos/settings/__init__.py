@@ -11,7 +11,7 @@ aren't checked until `load` or `microos.open` calls `validate`, so you can build
 several steps.
 """
 
-from microos._base.exports import dir_of_exports
+from microos._base.python.exports import dir_of_exports
 from microos.settings._auth import AuthSettings, OidcSettings
 from microos.settings._config import ConfigSettings
 from microos.settings._discovery import DiscoverySettings

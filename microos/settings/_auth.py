@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from microos._base.fields import DURATION, SECRET, URL, Section
+from microos._base.python.fields import DURATION, SECRET, URL, Section
 from microos._base.types import is_secure_url
 
 _TokenTtl = Annotated[float, DURATION, Meta(ge=1.0, le=3600.0)]
@@ -110,7 +110,7 @@ def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
     if oidc == OidcSettings():
         return  # No provider is configured.
     # These are imported late, so that the command line starts quickly when they aren't needed.
-    from microos._base.extras import missing_extra
+    from microos._base.python.extras import missing_extra
     from microos._base.security.grants import parse_grant
 
     if not is_secure_url(oidc.issuer) or "?" in oidc.issuer:

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from microos._base.fields import SECRET, PresetOnly, Section
+from microos._base.python.fields import SECRET, PresetOnly, Section
 from microos.settings._types import Seconds, Url
 
 _Assignment = Annotated[str, Meta(pattern=r"^[^.=]+(\.[^.=]+)*=")]

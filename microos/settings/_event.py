@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from microos._base.fields import SECRET, Section
+from microos._base.python.fields import SECRET, Section
 
 _Backend = Annotated[
     str,
@@ -44,8 +44,8 @@ def validate_event(event: EventSettings) -> Iterator[str]:
     if not url:
         return  # Events are stored in the Raft log.
     # These are imported late, so that the command line starts quickly when they aren't needed.
-    from microos._base.extras import missing_extra
-    from microos._base.kafka_url import parse_url
+    from microos._base.python.extras import missing_extra
+    from microos.settings._kafka_url import parse_url
 
     try:
         parse_url(url)

@@ -5,7 +5,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from microos._base.fields import PresetOnly, Section
+from microos._base.python.fields import PresetOnly, Section
 from microos.settings._types import Count, Delay, Factor, Number, Seconds
 
 # The upper bound fits within the MTU of common network paths. The lower bound leaves room for a

@@ -3,7 +3,7 @@
 import ipaddress
 from collections.abc import Iterator
 
-from microos._base.fields import Section
+from microos._base.python.fields import Section
 from microos.settings._types import Seconds
 
 

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.fields import SECRET, PresetOnly, Section
+from microos._base.python.fields import SECRET, PresetOnly, Section
 from microos.settings._types import Seconds
 
 _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]

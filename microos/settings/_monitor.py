@@ -1,6 +1,6 @@
 """Settings for health findings."""
 
-from microos._base.fields import Section
+from microos._base.python.fields import Section
 from microos.settings._types import Factor, Fraction, Seconds
 
 

@@ -6,7 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.fields import PresetOnly, Section
+from microos._base.python.fields import PresetOnly, Section
 from microos.settings._types import Delay, Number, Seconds
 
 _VOTERS_MAX = 5

@@ -6,7 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.fields import PresetOnly, Section
+from microos._base.python.fields import PresetOnly, Section
 from microos.settings._types import Seconds
 
 _Weight = Annotated[int, Meta(ge=1, le=limits.RING_WEIGHT_MAX)]

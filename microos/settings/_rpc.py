@@ -1,6 +1,6 @@
 """Settings for calls between services."""
 
-from microos._base.fields import Section
+from microos._base.python.fields import Section
 from microos.settings._types import Number, Seconds
 
 

@@ -12,7 +12,7 @@ from msgspec import Meta
 from msgspec.structs import asdict, force_setattr, replace
 
 from microos._base import limits
-from microos._base.fields import (
+from microos._base.python.fields import (
     SECRET,
     FieldValidationError,
     Section,

@@ -1,6 +1,6 @@
 """Settings for graceful shutdown."""
 
-from microos._base.fields import Section
+from microos._base.python.fields import Section
 from microos.settings._types import Delay, Seconds
 
 DEFAULT_GRACE_PERIOD = 25.0

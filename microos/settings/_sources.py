@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, get_origin
 
-from microos._base.fields import TABLES, SourcedValue, flatten
+from microos._base.python.fields import TABLES, SourcedValue, flatten
 
 DEFAULT_FILE = Path("microos.toml")
 """The default settings file, read from the working directory if it exists."""

@@ -5,8 +5,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from microos._base.duration import DerivedTimeouts
-from microos._base.fields import DURATION, PresetOnly, Section
+from microos._base.python.fields import DURATION, PresetOnly, Section
+from microos._base.timing.duration import DerivedTimeouts
 from microos.settings._types import Seconds
 
 _Wait = Annotated[float, DURATION, Meta(ge=0.0)]

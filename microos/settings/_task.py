@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.fields import Section
+from microos._base.python.fields import Section
 from microos.settings._types import Seconds
 
 _TaskQuota = Annotated[int, Meta(ge=limits.KIB, le=limits.TASK_QUOTA_MAX)]

@@ -1,6 +1,6 @@
 """Settings for distributed tracing."""
 
-from microos._base.fields import Section
+from microos._base.python.fields import Section
 from microos.settings._types import Count, Fraction, Seconds, Url
 
 

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from microos._base.fields import DURATION, URL
+from microos._base.python.fields import DURATION, URL
 
 Seconds = Annotated[float, DURATION, Meta(gt=0.0, le=1e9)]
 Delay = Annotated[float, DURATION, Meta(ge=0.0, le=1e9)]

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock, next_second
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.clock import Clock, next_second
 from microos.discovery._eligibility import Eligibility
 from microos.sync._messages import LEADERS
 from microos.sync._state_machine import LockStateMachine

@@ -28,9 +28,9 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._base.exceptions import release_frames, unwrap_group
+from microos._base.failures.exceptions import release_frames, unwrap_group
 from microos._base.telemetry.log_record import log_event, safe_str
+from microos._base.timing.backoff import Backoff
 from microos._kernel.execution.portal.activity import Activity
 from microos._kernel.kernel import Kernel
 from microos.discovery._eligibility import Eligibility

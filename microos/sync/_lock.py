@@ -34,12 +34,13 @@ from types import TracebackType
 
 import trio
 
-from microos._base import forks, limits
-from microos._base.arguments import require_seconds, require_str
-from microos._base.backoff import Backoff
-from microos._base.callbacks import do_nothing
+from microos._base import limits
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.process import forks
+from microos._base.python.arguments import require_seconds, require_str
 from microos._base.security.access import AuditContext
 from microos._base.telemetry.durations import SpanDurations
+from microos._base.timing.backoff import Backoff
 from microos._base.types import FencingToken, SessionId
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import Handle, any_thread

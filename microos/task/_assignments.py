@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos.task._record import Number, TaskOrigin, id_of
 from microos.task._store import POLL_WAIT, TaskStore

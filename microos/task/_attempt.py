@@ -13,12 +13,12 @@ from typing import NamedTuple, Protocol
 import trio
 
 from microos._base import limits
-from microos._base.clock import AwakeClock, Clock
-from microos._base.codec import encode
-from microos._base.exceptions import leaves_of, origin_of, release_frames, unwrap_group
+from microos._base.encoding.codec import encode
+from microos._base.failures.exceptions import leaves_of, origin_of, release_frames, unwrap_group
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event, safe_excerpt
 from microos._base.telemetry.span import TASK_ID
+from microos._base.timing.clock import AwakeClock, Clock
 from microos._base.types import NodeId
 from microos._base.values.secrets import without_marker
 from microos._endpoints.remote import CrossingTaskError

@@ -22,8 +22,8 @@ from functools import partial
 from typing import ClassVar, Literal
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_str
-from microos._base.extras import missing_extra
+from microos._base.python.arguments import require_seconds, require_str
+from microos._base.python.extras import missing_extra
 from microos._base.values.times import LocalTime, add_seconds, to_datetime
 
 Y2K = 946_684_800

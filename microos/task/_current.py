@@ -8,7 +8,7 @@ from numbers import Real
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
 from microos._base import limits
-from microos._base.arguments import require_seconds, require_str
+from microos._base.python.arguments import require_seconds, require_str
 from microos._base.telemetry.log_record import safe_str
 from microos._base.values.times import Duration, to_seconds
 from microos._kernel.execution.handle import Handle, HandlerDeadline, any_thread

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.values.times import Duration, Instant

@@ -20,7 +20,7 @@ import warnings
 import weakref
 from collections.abc import Collection
 
-from microos._base import platform
+from microos._base.process import platform
 from microos.task._main_thread import flush_output
 
 FORK_TIMEOUT = 10.0

@@ -10,9 +10,9 @@ from numbers import Real
 from typing import Any, Literal, NamedTuple, TypedDict
 
 from microos._base import limits
-from microos._base.arguments import require_count, require_seconds
-from microos._base.backoff import Backoff
-from microos._base.exceptions import is_microos_module, release_frames
+from microos._base.failures.exceptions import is_microos_module, release_frames
+from microos._base.python.arguments import require_count, require_seconds
+from microos._base.timing.backoff import Backoff
 from microos._base.values.secrets import add_marker
 from microos._base.values.times import is_datetime_type
 from microos._endpoints.endpoint import Endpoint

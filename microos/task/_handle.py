@@ -16,8 +16,8 @@ from typing import (
 
 import msgspec
 
-from microos._base.arguments import require_seconds
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
+from microos._base.python.arguments import require_seconds
 from microos._base.values import UNTYPED
 from microos._base.values.secrets import (
     MASK,

@@ -18,7 +18,7 @@ from traceback import walk_stack
 from types import FrameType, ModuleType
 from typing import Any, Literal, NoReturn
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._base.telemetry.log_record import log_event
 from microos._endpoints.remote import DECLARATION
 from microos._kernel.execution.current_node import lazy_substitutes

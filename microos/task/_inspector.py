@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos.discovery._discovery import Discovery

@@ -18,7 +18,7 @@ import socket
 import sys
 from contextlib import suppress
 
-from microos._base import platform
+from microos._base.process import platform
 
 INTERRUPT_SIGNAL = signal.SIGXCPU
 """Makes a child unwind its task. The usual signals control servers, and may reach every process."""

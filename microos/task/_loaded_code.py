@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from xxhash import xxh3_64_hexdigest
 
-from microos._base.exceptions import is_microos_module
+from microos._base.failures.exceptions import is_microos_module
 
 HASHED_MAX = 1 << 20
 """How many bytes of a file are hashed along with its size. A compiled library can be huge."""

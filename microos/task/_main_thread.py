@@ -15,7 +15,7 @@ from typing import Any
 
 import trio
 
-from microos._base import forks
+from microos._base.process import forks
 from microos._kernel.execution.portal.threads import run_in_thread
 from microos.task._keeper import INTERRUPT_SIGNAL
 

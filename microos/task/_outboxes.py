@@ -18,10 +18,10 @@ from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from microos._base import shared_state
-from microos._base.backoff import Backoff
-from microos._base.codec import encode
+from microos._base.concurrency import shared_state
+from microos._base.encoding.codec import encode
 from microos._base.security.access import acting_as
+from microos._base.timing.backoff import Backoff
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError, UncertainError

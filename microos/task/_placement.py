@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from math import fsum
 
 from microos._base import limits
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos.task._commands import FunctionSpec
 from microos.task._record import Declines, TaskRecord
 from microos.task._worker_table import AssignedAttempt, TrackRecord, WorkerTable

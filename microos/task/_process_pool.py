@@ -29,12 +29,12 @@ from math import inf
 
 import trio
 
-from microos._base import platform
-from microos._base.callbacks import do_nothing
-from microos._base.clock import AwakeClock
-from microos._base.forks import close_in_children
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._base.telemetry.durations import HANDLER_DURATIONS
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.clock import AwakeClock
 from microos._base.types import Address, BootId, NodeId, PortRange
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError
@@ -416,7 +416,9 @@ class _Child:
 
     async def _receive_all(self, stream: trio.SocketStream) -> None:
         buffer = bytearray()
-        chunk = memoryview(bytearray(READ_SIZE))  # `_base/reading.py` explains why this is reused.
+        chunk = memoryview(
+            bytearray(READ_SIZE)
+        )  # `_kernel/net/reading.py` explains why this is reused.
         with suppress(ConnectionError):
             while size := await stream.socket.recv_into(chunk):
                 buffer += chunk[:size]

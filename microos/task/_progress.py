@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.jsonable import to_jsonable
+from microos._base.encoding.jsonable import to_jsonable
 from microos._base.values import UNTYPED
 from microos._base.values.secrets import add_marker, mask, split_marker
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos.task._progress import decode_progress
 
 TaskState = Literal[

@@ -15,8 +15,8 @@ from typing import TypeGuard
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
-from microos._base.exceptions import ORIGIN, Origin, is_raised_as, leaves_of, origin_of
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.failures.exceptions import ORIGIN, Origin, is_raised_as, leaves_of, origin_of
 from microos._base.telemetry.log_record import describe_error
 from microos._base.values import UNTYPED
 from microos.errors import MicroosError, RejectedError

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import trio
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError

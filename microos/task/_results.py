@@ -25,7 +25,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos.errors import MicroosError
 from microos.task._record import FINISHED, TaskId, TaskName, TaskRecord, task_key

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import trio
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos.task._assignments import Assignment
 
 QUICK = 0.02

@@ -35,7 +35,7 @@ from typing import Any
 
 import msgspec
 
-from microos._base.codec import encode_in_parts
+from microos._base.encoding.codec import encode_in_parts
 from microos._base.types import SessionId, pack_position
 from microos._kernel.consensus.retention import RetentionClock
 from microos.raft.entry import CommandStamp

@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, get_args, get_origin
 import trio
 
 from microos._base import limits
-from microos._base.arguments import require_str
-from microos._base.codec import encode, type_name
-from microos._base.exceptions import RESULT_MISMATCH, leaves_of
-from microos._base.signatures import signature_of
+from microos._base.encoding.codec import encode, type_name
+from microos._base.failures.exceptions import RESULT_MISMATCH, leaves_of
+from microos._base.python.arguments import require_str
+from microos._base.python.signatures import signature_of
 from microos._base.telemetry.span_recorder import RecordedSpan, current_span
 from microos._base.values import Codec, InvalidValueError, hints_of, storage_codec_of
 from microos._base.values.secrets import add_marker, without_marker

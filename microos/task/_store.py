@@ -14,7 +14,7 @@ from typing import Annotated, Any
 import msgspec
 import trio
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import region_of
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.consensus.batches import BatchWriter

@@ -5,8 +5,8 @@ from __future__ import annotations
 from numbers import Real
 from typing import cast
 
-from microos._base.arguments import require_seconds
-from microos._base.clock import Clock
+from microos._base.python.arguments import require_seconds
+from microos._base.timing.clock import Clock
 from microos._base.values.times import Duration, Instant, is_datetime, to_seconds, to_unix_time
 from microos._kernel.kernel import Kernel
 from microos.errors import LimitError

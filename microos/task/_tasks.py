@@ -23,9 +23,9 @@ from typing import (
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_bool, require_count, require_seconds, require_str
-from microos._base.codec import encode
-from microos._base.exceptions import MultiStepChange
+from microos._base.encoding.codec import encode
+from microos._base.failures.exceptions import MultiStepChange
+from microos._base.python.arguments import require_bool, require_count, require_seconds, require_str
 from microos._base.security.access import RESERVED_PREFIXES, actor
 from microos._base.values.secrets import UNKNOWN_SECRET, add_marker, without_marker
 from microos._base.values.times import Duration, Instant

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from math import inf
 
 from microos._base import limits
-from microos._base.backoff import Backoff
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.timing.backoff import Backoff
 from microos._base.types import BootId, NodeId, SessionId
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState

@@ -24,7 +24,7 @@ from typing import NoReturn, Protocol
 import msgspec
 import trio
 
-from microos._base.task_pool import TaskPool
+from microos._base.concurrency.task_pool import TaskPool
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.sessions.session import NodeSession

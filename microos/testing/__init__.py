@@ -13,7 +13,7 @@ The pytest fixtures `microos_nodes`, `microos_aio_nodes` and `microos_processes`
 
 from typing import TYPE_CHECKING
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.testing._daemons import Process, Processes, eventually, free_port, processes

@@ -6,8 +6,8 @@ from collections.abc import Awaitable
 from typing import Any, overload
 
 from microos import aio, blocking
-from microos._base.arguments import require_seconds
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
+from microos._base.python.arguments import require_seconds
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.current_node import lazy_nodes
 from microos._kernel.execution.portal.proxy import handle_of

@@ -8,8 +8,8 @@ from contextlib import aclosing, contextmanager
 from types import ModuleType
 from typing import Any, get_args
 
-from microos._base.exceptions import is_microos_module
-from microos._base.signatures import signature_of
+from microos._base.failures.exceptions import is_microos_module
+from microos._base.python.signatures import signature_of
 from microos._base.values import codec_of, hints_of
 from microos._contracts.source import PROVIDER_DEFAULT
 from microos._endpoints.endpoint import Endpoint

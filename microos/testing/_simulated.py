@@ -14,8 +14,8 @@ from typing import Any, Literal, NamedTuple
 import trio
 
 from microos._base import limits
+from microos._base.python.signatures import signature_of
 from microos._base.security.keyring import format_key
-from microos._base.signatures import signature_of
 from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
 from microos.service._service import Service, declared_functions
 from microos.settings import Settings

@@ -8,7 +8,7 @@ Use `node.traces` to search and read traces.
 
 from typing import TYPE_CHECKING
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos._base.telemetry.span import Span, SpanEvent, TraceSummary

@@ -17,11 +17,11 @@ from urllib.request import HTTPRedirectHandler, build_opener
 
 import msgspec
 
+from microos._base.addresses.url_request import request_for
+from microos._base.addresses.urls import redact_url
 from microos._base.telemetry.background_sender import BackgroundSender, untraced
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span import Span, exception_attributes
-from microos._base.url_request import request_for
-from microos._base.urls import redact_url
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import TraceSettings
 from microos.trace._traces import TraceExporter

@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos.errors import SettingsError
 from microos.settings import TraceSettings
 

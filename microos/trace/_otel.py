@@ -23,8 +23,8 @@ from typing import Any
 from weakref import WeakSet
 
 from microos._base import limits
-from microos._base.exceptions import redact_pydantic_input
-from microos._base.extras import missing_extra
+from microos._base.failures.exceptions import redact_pydantic_input
+from microos._base.python.extras import missing_extra
 from microos._base.telemetry import span_recorder as recorder
 from microos._base.telemetry.durations import SERVER_ERROR
 from microos._base.telemetry.log_record import safe_excerpt, safe_str

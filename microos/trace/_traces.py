@@ -18,13 +18,13 @@ from itertools import chain
 import msgspec
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.security.access import ADMIN
 from microos._base.telemetry.background_sender import BackgroundSender
 from microos._base.telemetry.span import Span, TraceDigest, TraceId, TraceQuery, TraceSummary
 from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.timing.clock import next_second
 from microos._base.types import NodeId
 from microos._kernel.calls.broadcast import (
     ClusterQuery,

@@ -10,7 +10,7 @@ import click
 import pytest
 
 from microos import errors
-from microos._base.fields import setting_types
+from microos._base.python.fields import setting_types
 from microos._cli.commands import cli
 from microos.settings import Settings
 

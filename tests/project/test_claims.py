@@ -16,7 +16,7 @@ import pytest
 
 from microos import Settings
 from microos._base import limits
-from microos._base.duration import DerivedTimeouts
+from microos._base.timing.duration import DerivedTimeouts
 from microos._kernel.consensus.client.group import FRESHNESS_INTERVAL
 from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE
 from microos._kernel.consensus.feed.streamer import FEED_WAIT

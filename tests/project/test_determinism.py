@@ -16,8 +16,11 @@ ROOT = Path(__file__).parents[2] / "microos"
 
 # Maps a file or directory to its exempt definitions ("*" for all) and the reason.
 EXEMPT = {
-    "_base/clock.py": ("SystemClock _TimerTask", "the real clock; everything else takes a Clock"),
-    "_base/reading.py": ("_unused_buffers", "scratch space for reading real sockets"),
+    "_base/timing/clock.py": (
+        "SystemClock _TimerTask",
+        "the real clock; everything else takes a Clock",
+    ),
+    "_kernel/net/reading.py": ("_unused_buffers", "scratch space for reading real sockets"),
     "_kernel/net/system.py": ("*", "real sockets"),
     "_kernel/net/shared_loopback.py": ("*", "real sockets"),
     "_kernel/net/local.py": ("*", "real sockets of the command line"),
@@ -40,7 +43,10 @@ EXEMPT = {
     ),
     "kv/_caching/fingerprint.py": ("*", "hashes times; it reads no clock"),
     "rpc/reassembly.py": ("_raise_malloc_thresholds", "affects only the C allocator"),
-    "_base/shared_state.py": ("*", "a lock between threads; uncontended in the simulator"),
+    "_base/concurrency/shared_state.py": (
+        "*",
+        "a lock between threads; uncontended in the simulator",
+    ),
     "_base/test_runs.py": ("*", "the real process"),
     "_node/startup/destination.py": ("*", "real directories, once, before a node opens"),
     "_node/startup/agent.py": ("*", "a real process"),
@@ -53,11 +59,11 @@ EXEMPT = {
     "_node/startup/interrupts.py": ("*", "real signals"),
     "_node/startup/directory_client.py": ("*", "the real control socket of another process"),
     "ring/placement.py": ("_slot_names _slot_order", "caches constant tables"),
-    "_base/platform.py": ("*", "the real operating system"),
+    "_base/process/platform.py": ("*", "the real operating system"),
     "_base/app_name.py": ("declare_web_application", "the real web application"),
     "_base/app_server.py": ("*", "the real application server"),
     "_node/startup/supervision.py": ("*", "the real application server"),
-    "_base/forks.py": ("*", "real processes"),
+    "_base/process/forks.py": ("*", "real processes"),
     "_kernel/execution/portal/": ("*", "real threads; the simulator has its own adapters"),
     "_kernel/execution/asyncio_batches.py": (
         "*",

@@ -25,7 +25,7 @@ import msgspec
 import pytest
 
 import microos
-from microos._base.exports import INTEGRATIONS, LIBRARIES
+from microos._base.python.exports import INTEGRATIONS, LIBRARIES
 from microos._kernel.execution.handle import Handle
 from microos.blocking import LazyNode
 from microos.integrations.django import CacheLock
@@ -332,9 +332,9 @@ def test_import_microos_loads_few_modules() -> None:
     assert {name for name in own if not name.startswith("microos.settings.")} == {
         "microos.errors",
         "microos._base",
-        "microos._base.duration",
-        "microos._base.exports",
-        "microos._base.fields",
+        "microos._base.timing.duration",
+        "microos._base.python.exports",
+        "microos._base.python.fields",
         "microos._base.limits",
         "microos._base.test_runs",
         "microos.settings",

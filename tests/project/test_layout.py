@@ -14,7 +14,7 @@ from typing import TypeGuard
 
 import pytest
 
-from microos._base.exports import INTEGRATIONS
+from microos._base.python.exports import INTEGRATIONS
 from tests.support.public_api import assignments, exports
 
 ROOT = Path(__file__).parents[2] / "microos"
@@ -178,8 +178,10 @@ def test_platform_differences_are_confined_to_one_module() -> None:
 
     found = {module(path): set(filter(is_specific, names(path))) for path in MODULES}
 
-    assert found.pop("microos._base.platform")
-    assert {name: uses for name, uses in found.items() if uses} == {}, "use _base/platform.py"
+    assert found.pop("microos._base.process.platform")
+    assert {name: uses for name, uses in found.items() if uses} == {}, (
+        "use _base/process/platform.py"
+    )
 
 
 def test_file_names_differ_in_more_than_case() -> None:
@@ -198,9 +200,15 @@ PROTOCOL_CORES = {"gossip", "raft", "ring", "rpc"}
 
 # An allowlist, because other modules of `_base` import trio.
 PURE_MODULES = (
-    *("errors", "settings", "_base.backoff", "_base.codec", "_base.deadlines"),
-    *("_base.exceptions", "_base.hashing", "_base.hlc", "_base.limits", "_base.types"),
-    *("_base.exports", "_base.timers", "_base.window"),
+    *("errors", "settings", "_base.timing.backoff", "_base.encoding.codec", "ring.deadlines"),
+    *(
+        "_base.failures.exceptions",
+        "_base.encoding.hashing",
+        "_base.timing.hlc",
+        "_base.limits",
+        "_base.types",
+    ),
+    *("_base.python.exports", "_base.timing.timers", "_base.overload.window"),
 )
 
 

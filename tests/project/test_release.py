@@ -15,7 +15,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 import microos
-from microos._base.extras import REQUIREMENTS
+from microos._base.python.extras import REQUIREMENTS
 from tests.project.distributions import smoke
 from tests.support.servers.programs import program
 

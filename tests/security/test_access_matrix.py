@@ -33,7 +33,7 @@ import trio
 
 import microos
 from microos import Node
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.security.access import (
     ADMIN,
     ADMIN_READ,

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from microos._base.codec import BatchDecoder, encode_in_order
+from microos._base.encoding.codec import BatchDecoder, encode_in_order
 from microos._base.types import BootId
 from microos._kernel.net import wire
 from microos.errors import RemoteProtocolError

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from microos._base.hashing import label_hash
+from microos._base.encoding.hashing import label_hash
 from microos._base.security.user_credential import NONCE_SIZE, PROOF_SIZE
 from microos._base.types import Address, BootId, parse_address
 from microos._kernel.net import wire

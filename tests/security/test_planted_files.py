@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from microos import MicroosError, Settings, blocking
-from microos._base import platform
+from microos._base.process import platform
 from microos._base.security.paths import why_untrusted
 from microos._cli.dev import find_project
 from microos._cli.importing import _import_module

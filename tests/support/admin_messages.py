@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from microos._base.clock import Clock, SystemClock
-from microos._base.codec import encode_in_order
+from microos._base.encoding.codec import encode_in_order
 from microos._base.security.access import Authorizer
+from microos._base.timing.clock import Clock, SystemClock
 from microos._node.admin.frames import MORE, ControlMessage, decode_value, pack_message
 from microos._node.admin.operations import operations
 from microos._node.admin.output import to_jsonable

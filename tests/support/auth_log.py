@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.security.access import AuditContext
 from microos._base.types import Index, SessionId, Term
 from microos.auth._messages import (

@@ -10,7 +10,7 @@ from pkgutil import walk_packages
 from typing import Any
 
 import microos
-from microos._base.codec import BatchDecoder, Decoder
+from microos._base.encoding.codec import BatchDecoder, Decoder
 
 
 @cache

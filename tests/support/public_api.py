@@ -12,8 +12,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from microos._base.exports import INTEGRATIONS, LIBRARIES, PUBLIC_MODULES
-from microos._base.fields import Section, field_types, is_preset_only
+from microos._base.python.exports import INTEGRATIONS, LIBRARIES, PUBLIC_MODULES
+from microos._base.python.fields import Section, field_types, is_preset_only
 
 SNAPSHOT = Path(__file__).parents[1] / "project/exports.txt"
 MODULES = ("microos", *(f"microos.{name}" for name in sorted(PUBLIC_MODULES)))

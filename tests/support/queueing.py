@@ -13,7 +13,7 @@ from functools import partial
 from itertools import count
 from random import Random
 
-from microos._base.shedding import Admission, LoadShedder
+from microos._base.overload.shedding import Admission, LoadShedder
 
 
 @dataclass(eq=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos._base.shedding import Admission, LoadShedder
+from microos._base.overload.shedding import Admission, LoadShedder
 
 
 def refuse_writes(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from microos._base.shedding import Admission, LoadShedder
+from microos._base.overload.shedding import Admission, LoadShedder
 
 
 class Shedding:

@@ -1,4 +1,4 @@
-"""Every engine and database follows the rule in `microos/_base/engine_errors.py`.
+"""Every engine and database follows the rule in `microos/_base/failures/engine_errors.py`.
 
 Each real server goes through its faults under load. No operation may be rejected, a write that
 raised `UnavailableError` must not have been applied, and the node must recover on its own.

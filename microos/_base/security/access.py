@@ -24,7 +24,7 @@ from typing import Annotated, Any, Literal, NamedTuple, NoReturn
 import msgspec
 
 from microos._base import limits
-from microos._base.fields import closest_name
+from microos._base.python.fields import closest_name
 from microos._base.security.audit import AuditRecord
 from microos._base.security.policy import COMMAND, CompiledPolicy, EnforcementMode, Rule
 from microos.errors import MicroosError, UnauthorizedError

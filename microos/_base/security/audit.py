@@ -13,7 +13,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import astuple
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.errors import RemoteProtocolError
 
 

@@ -39,7 +39,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import BootId
 from microos.errors import RemoteProtocolError
 

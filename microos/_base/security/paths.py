@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from microos._base import platform
+from microos._base.process import platform
 
 SYMLINKS_MAX = 40
 """The number of symlinks in a path beyond which the kernel won't open it either."""

@@ -28,9 +28,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.limits import KEY_SIZE
-from microos._base.platform import ROOT, temporary_directories
+from microos._base.process.platform import ROOT, temporary_directories
 from microos._base.security.paths import why_untrusted
 
 CREDENTIAL_FILE = "credential"

@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from ipaddress import ip_network
 from typing import Any, NamedTuple
 
-from microos._base.networks import parse_ip
+from microos._base.addresses.networks import parse_ip
 
 WebRequest = Mapping[str, Any]
 """An ASGI scope or a WSGI environment."""

@@ -23,7 +23,7 @@ from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos.errors import UnavailableError
 
 T = TypeVar("T")

@@ -24,9 +24,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from microos._base import shared_state
-from microos._base.codec import Decoder
-from microos._base.exceptions import TASK_OUTCOME, unwrap_group
+from microos._base.concurrency import shared_state
+from microos._base.encoding.codec import Decoder
+from microos._base.failures.exceptions import TASK_OUTCOME, unwrap_group
 from microos._base.limits import SERIES_MAX
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.metric import OVERFLOW, Histogram, HistogramSeries

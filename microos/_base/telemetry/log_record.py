@@ -19,8 +19,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from microos._base.exceptions import redact_pydantic_input
-from microos._base.urls import redact_urls
+from microos._base.addresses.urls import redact_urls
+from microos._base.failures.exceptions import redact_pydantic_input
 from microos.errors import MicroosError
 
 NAMES_MAX = 4096

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from microos._base.internals import read_internal
+from microos._base.python.internals import read_internal
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.log_record import safe_str
 

@@ -13,7 +13,7 @@ import resource
 import time
 from collections.abc import Iterator
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 
 

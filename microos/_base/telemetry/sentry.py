@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
-from microos._base.exceptions import is_microos_module
+from microos._base.failures.exceptions import is_microos_module
 
 REPORTED_EVENTS = {"service.handler_failed", "task.attempt_failed", "task.attempt_overdue"}
 """The log events whose failures are also passed to `report`."""

@@ -36,7 +36,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos._base import limits
-from microos._base.exceptions import is_load_symptom, unwrap_group
+from microos._base.failures.exceptions import is_load_symptom, unwrap_group
 from microos._base.telemetry.durations import SERVER_ERROR, SpanDurations, is_callers_fault
 from microos._base.telemetry.log_record import describe_error, safe_str
 from microos._base.telemetry.span import CANCELLED, Span, SpanEvent

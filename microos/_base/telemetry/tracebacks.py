@@ -14,7 +14,7 @@ from traceback import StackSummary, walk_tb
 from types import FrameType
 
 from microos._base import limits
-from microos._base.exceptions import is_microos_module
+from microos._base.failures.exceptions import is_microos_module
 from microos._base.telemetry.log_record import describe_error, safe_excerpt, safe_str
 from microos.errors import MicroosError
 

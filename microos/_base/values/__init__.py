@@ -16,7 +16,7 @@ Invariants:
   the application's thread, never in the node's thread.
 - Error messages include the location and type of an invalid value, but never the value itself.
 
-Protocol messages don't use this package. They are serialized by `microos._base.codec`, which
+Protocol messages don't use this package. They are serialized by `_base/encoding/codec.py`, which
 produces a canonical encoding.
 """
 

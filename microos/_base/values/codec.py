@@ -10,8 +10,8 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
-from microos._base.extras import missing_extra
+from microos._base.encoding.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
+from microos._base.python.extras import missing_extra
 from microos._base.values.columns import ColumnWriter, is_unchanged
 from microos._base.values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
 from microos._base.values.literals import TUPLE_HEADER, encode_literal

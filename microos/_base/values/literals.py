@@ -7,7 +7,7 @@ themselves, so they need neither shapes nor a trial decoding. The bytes are thos
 from itertools import repeat
 from typing import Any
 
-from microos._base.codec import ENCODE_ERRORS, encode_in_order
+from microos._base.encoding.codec import ENCODE_ERRORS, encode_in_order
 from microos._base.values.shapes import PRIMITIVES
 from microos._base.values.tags import PREFIX
 

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import msgspec
 
-from microos._base.codec import DECODE_ERRORS, encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import DECODE_ERRORS, encode
+from microos._base.encoding.hashing import xxh3
 from microos._base.values.errors import InvalidValueError
 from microos._base.values.shapes import (
     ANY,

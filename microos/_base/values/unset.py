@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from microos._base.codec import DECODE_ERRORS
+from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.values.errors import InvalidValueError
 from microos._base.values.shapes import Shape, shape_of_value
 from microos._base.values.tags import NESTED, PARSERS, PREFIX, UNSET, is_tag

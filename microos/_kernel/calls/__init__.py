@@ -1,1 +1,1 @@
-"""Drives the RPC core: outgoing calls, handlers and streams."""
+"""Drives the RPC core: outgoing calls, handlers, streams and requests to every node."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from microos._base.scopes import CancelScopes
 from microos._base.security.access import (
     POLICY_LOAD_TIMEOUT,
     Actor,
@@ -14,6 +13,7 @@ from microos._base.security.access import (
     on_behalf_of,
 )
 from microos._kernel.calls.incoming import Handler, IncomingCall
+from microos._kernel.execution.scopes import CancelScopes
 from microos.rpc.messages import COMMAND, CONSOLE, HandlerResponse
 
 

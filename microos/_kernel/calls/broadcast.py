@@ -16,9 +16,9 @@ from typing import Any, Generic, TypeVar
 import msgspec
 import trio
 
-from microos._base.clock import Clock
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.security.access import Authorizer, actor, on_behalf_of
+from microos._base.timing.clock import Clock
 from microos._kernel.calls.access_control import AccessControl
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import Handler, IncomingCall

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from microos._base.callbacks import do_nothing
-from microos._base.codec import encode
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.codec import encode
 from microos._base.types import NodeId
 from microos._kernel.calls import streams as items
 from microos._kernel.calls.incoming import HandlerStreams

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.clock import Clock
 from microos._kernel.execution.scheduler import Waiter
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import OverloadedError

@@ -19,9 +19,9 @@ from typing import Any
 import msgspec
 import trio
 
-from microos._base.alarm import TimerAlarm
-from microos._base.callbacks import do_nothing
-from microos._base.task_pool import TaskPool
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.concurrency.task_pool import TaskPool
+from microos._base.timing.alarm import TimerAlarm
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import CallerStreams, Outcome

@@ -29,10 +29,10 @@ from math import inf
 import trio
 
 from microos._base import limits
-from microos._base.alarm import Alarm
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.concurrency.task_pool import TaskPool
 from microos._base.security.access import actor
-from microos._base.task_pool import TaskPool
+from microos._base.timing.alarm import Alarm
 from microos._base.types import BootId, NodeId
 from microos._kernel.calls import streams as items
 from microos._kernel.calls.call_streams import CallStreams

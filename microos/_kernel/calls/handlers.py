@@ -10,8 +10,8 @@ from math import inf
 import trio
 
 from microos._base import limits
-from microos._base.shedding import Admission, LoadShedder
-from microos._base.task_pool import JobRunner
+from microos._base.concurrency.task_pool import JobRunner
+from microos._base.overload.shedding import Admission, LoadShedder
 from microos._kernel.calls.call_streams import CallStreams
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._kernel.calls.peer import FROM_HANDLER, CallPeer

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from microos._base.shedding import Admission
+from microos._base.overload.shedding import Admission
 from microos._base.types import NodeId
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
 from microos.rpc.messages import HandlerResponse

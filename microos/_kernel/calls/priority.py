@@ -36,8 +36,9 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
-from microos._base import limits, shared_state
-from microos._base.shedding import LATE_SHARE, RETRY_AFTER, TIME_MIN
+from microos._base import limits
+from microos._base.concurrency import shared_state
+from microos._base.overload.shedding import LATE_SHARE, RETRY_AFTER, TIME_MIN
 from microos._kernel.execution.scheduler import Scheduler, Waiter
 from microos.errors import OverloadedError
 

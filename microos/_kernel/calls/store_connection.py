@@ -30,7 +30,7 @@ from typing import Protocol
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import NodeId
 from microos.errors import RemoteProtocolError
 from microos.ring.core import RingRequestFailed, RingResponseReceived, SendRingRequest

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._kernel.calls.outgoing import CallerStreams, Outcome
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.calls.streams import PullFunction

@@ -33,10 +33,10 @@ from typing import Annotated, Any, Generic, Protocol, TypeVar, cast
 import msgspec
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._base.callbacks import do_nothing
-from microos._base.codec import Decoder, encode, type_name
-from microos._base.exceptions import copy_error, mark_as_request_error
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.codec import Decoder, encode, type_name
+from microos._base.failures.exceptions import copy_error, mark_as_request_error
+from microos._base.timing.backoff import Backoff
 from microos._base.values import InvalidValueError
 from microos._kernel.execution.handle import Handle, in_caller
 from microos._kernel.execution.scheduler import Scheduler, TaskScheduler, WaitQueue

@@ -1,8 +1,8 @@
 """Drives the Raft core, and lets every node submit commands and read replicated state.
 
 Features register their state machines with `state_machines.py`, and submit commands through
-`log.py` or, to combine concurrent ones, `batches.py`. These work in every role. `role.py` starts a
-node in its role, and `member/role.py` changes it.
+`log.py` or, to combine concurrent ones, `batches.py`. These work in every role. `roles/` starts a
+node in its role, and changes it.
 
 | Folder | What it holds |
 |---|---|

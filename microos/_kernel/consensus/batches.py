@@ -26,10 +26,10 @@ from typing import Generic, TypeVar, cast
 import msgspec
 
 from microos._base import limits
-from microos._base.alarm import TimerAlarm
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
-from microos._base.exceptions import copy_error
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.failures.exceptions import copy_error
+from microos._base.timing.alarm import TimerAlarm
+from microos._base.timing.clock import Clock
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import current_front_end, in_caller

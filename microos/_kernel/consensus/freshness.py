@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from math import inf
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 
 
 class Freshness:

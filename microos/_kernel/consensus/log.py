@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import trio
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.types import BootId, NodeId
 from microos._kernel.calls.data_path import DataPath

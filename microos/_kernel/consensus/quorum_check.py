@@ -22,11 +22,11 @@ from contextlib import contextmanager, suppress
 import msgspec
 import trio
 
-from microos._base.codec import Decoder, encode
-from microos._base.scopes import CancelScopes
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.log import ReplicatedLog
+from microos._kernel.execution.scopes import CancelScopes
 from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos.errors import MicroosError

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from microos._base.clock import Clock
 from microos._base.security.keyring import Keyring
+from microos._base.timing.clock import Clock
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.local.tasks import NodeTasks
 from microos.errors import MicroosError

@@ -40,10 +40,10 @@ from typing import Annotated, Protocol
 import msgspec
 import trio
 
-from microos._base.backoff import Backoff
-from microos._base.clock import next_second
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.timing.backoff import Backoff
+from microos._base.timing.clock import next_second
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.wall_clocks import VoterWallClocks

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 
-from microos._base.callbacks import do_nothing
-from microos._base.scopes import CancelScopes
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.security.audit import AuditTrail
+from microos._kernel.execution.scopes import CancelScopes
 from microos._kernel.observability.telemetry import NodeTelemetry
 from microos.raft.state_machine import StateMachine
 

@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 import trio
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.log import ReplicatedLog

@@ -11,10 +11,10 @@ from math import inf
 from typing import Any, Self, TypeVar
 from weakref import WeakSet
 
-from microos._base import forks
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
-from microos._base.task_pool import Job
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.concurrency.task_pool import Job
+from microos._base.process import forks
+from microos._base.timing.clock import Clock
 from microos._kernel.execution.foreign_scheduler import ForeignScheduler
 from microos._kernel.execution.portal.activity import current_activity
 from microos._kernel.execution.portal.event_loop import (

@@ -16,7 +16,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import trio
 
-from microos._base.task_pool import TaskPool
+from microos._base.concurrency.task_pool import TaskPool
 from microos._kernel.execution.portal.activity import Activity, current_activity
 
 

@@ -12,8 +12,8 @@ from itertools import count
 from select import POLLIN, POLLOUT, poll
 from typing import Any, NoReturn, TypeVar
 
-from microos._base.clock import Clock
-from microos._base.forks import close_in_children
+from microos._base.process.forks import close_in_children
+from microos._base.timing.clock import Clock
 from microos._kernel.execution.foreign_scheduler import ForeignScheduler
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Waiter

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, Protocol, TypeVar
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._kernel.execution.handle import current_front_end, in_node
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Scheduler

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Waiter
 

@@ -14,7 +14,7 @@ from typing import Any, Generic, Self, TypeVar
 
 import trio
 
-from microos._base import forks
+from microos._base.process import forks
 from microos._kernel.execution.handle import Handle, in_caller, in_node
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 import trio
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._kernel.execution.handle import in_node, in_node_now
 from microos.errors import MicroosError
 

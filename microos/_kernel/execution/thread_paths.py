@@ -17,9 +17,10 @@ from weakref import ref
 
 from trio.lowlevel import in_trio_run
 
-from microos._base import limits, shared_state
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
+from microos._base import limits
+from microos._base.concurrency import shared_state
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.clock import Clock
 from microos._kernel.execution.blocking_scheduler import BlockingScheduler
 from microos._kernel.execution.handle import in_node
 from microos._kernel.execution.portal.portal import CANCELLED, Portal, interruption_error

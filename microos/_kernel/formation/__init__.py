@@ -1,1 +1,1 @@
-"""Bootstraps, joins and recovers clusters."""
+"""Bootstraps, joins and recovers clusters, and decides when a node is ready."""

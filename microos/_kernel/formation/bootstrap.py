@@ -12,7 +12,7 @@ from functools import partial
 
 import trio
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.disk_retry import retry_while_full
 from microos._kernel.local.runtime import Runtime

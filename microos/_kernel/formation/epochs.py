@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.timing.clock import next_second
 from microos._base.types import NodeId, Term
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.client.group import ClientGroup

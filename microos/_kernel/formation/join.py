@@ -17,8 +17,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import u64
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import u64
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address, NodeId, is_loopback, parse_port_range
 from microos._kernel.local.local_node import LocalNode

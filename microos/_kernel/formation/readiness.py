@@ -16,8 +16,8 @@ from math import inf
 
 import trio
 
-from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.clock import next_second
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.formation.join import ClusterFinder

@@ -16,9 +16,9 @@ from collections.abc import Container, Sequence
 import msgspec
 
 from microos._base.types import Index
-from microos._kernel.consensus.disk.salvage import SalvagedLog
 from microos._kernel.local.files import NodeFiles
 from microos._kernel.storage.files import QUARANTINE
+from microos._kernel.storage.salvage import SalvagedLog
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.members import MemberState
 from microos.raft.composite import CompositeStateMachine

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from microos._base.codec import Decoder, encode
-from microos._base.platform import release_free_memory
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.process.platform import release_free_memory
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Index, NodeId, Term
 from microos._kernel.local.runtime import Runtime
@@ -126,7 +126,7 @@ class NodeFiles:
             )
         if identity.format != FORMAT:
             # See `_open_log` for why this is imported here.
-            from microos._kernel.consensus.disk.upgrade import require_replayable
+            from microos._kernel.storage.upgrade import require_replayable
 
             await require_replayable(runtime.disk, identity)
             # The earlier release would misread what we are about to write, so keep it out.
@@ -180,7 +180,7 @@ class NodeFiles:
         In doubt, the answer is no. A needless quarantine can still be salvaged, but a needless
         recovery makes healthy voters discard their logs.
         """
-        from microos._kernel.consensus.disk.salvage import salvage_log  # See `_open_log`.
+        from microos._kernel.storage.salvage import salvage_log  # See `_open_log`.
 
         salvaged = await salvage_log(self._disk, self.identity)
         voters = salvaged.log.configuration.voters or cluster.voters

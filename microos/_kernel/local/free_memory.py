@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from microos._base.clock import Clock, next_second
-from microos._base.platform import release_free_memory
+from microos._base.process.platform import release_free_memory
 from microos._base.telemetry.process_metrics import thread_cpu_time
+from microos._base.timing.clock import Clock, next_second
 
 INTERVAL = 60.0
 """Seconds between releases, unless the heap is so fragmented that they take long."""

@@ -21,7 +21,7 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
-from microos._base.platform import interface_addresses
+from microos._base.process.platform import interface_addresses
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import (
     Address,

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import trio
 
-from microos._base.clock import Clock, SystemClock
-from microos._base.platform import has_network_namespaces, raise_descriptor_limit
+from microos._base.process.platform import has_network_namespaces, raise_descriptor_limit
 from microos._base.security.user_credential import UserCredential, is_own_data_dir
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.process_metrics import cpu_time
+from microos._base.timing.clock import Clock, SystemClock
 from microos._base.types import RandomSource
 from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.portal.activity import LoopMonitor

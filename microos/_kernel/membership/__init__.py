@@ -1,1 +1,1 @@
-"""Drives the gossip core, and decides which members own which ring slots."""
+"""Drives the gossip core: who is in the cluster, and what each member announces."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from math import inf
 
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.types import Address, NodeId, is_in_region
 from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.driver import GossipDriver

@@ -25,10 +25,10 @@ from math import inf
 import trio
 from msgspec.structs import replace
 
-from microos._base.alarm import Alarm
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._base.security.user_credential import PROOF_SIZE, UserCredential
+from microos._base.timing.alarm import Alarm
 from microos._base.types import Address, BootId, NodeId
 from microos._kernel.local.runtime import Runtime
 from microos._kernel.membership.address_book import AddressBook

@@ -14,9 +14,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from microos._base.clock import Clock
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import u64
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import u64
+from microos._base.timing.clock import Clock
 from microos._kernel.membership.driver import GossipDriver
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
@@ -41,7 +41,7 @@ HEALTH: tuple[Health, ...] = ("passing", "warning", "critical")
 """The health states, from best to worst."""
 
 CpuSupply = Literal["", "short", "starved"]
-"""How badly a process has recently lacked CPU time, if at all (`_kernel/membership/starvation.py`)."""
+"""How badly a process has recently lacked CPU time, if at all (`starvation.py`)."""
 
 _Names = Annotated[tuple[int, ...], msgspec.Meta(max_length=UNHEALTHY_MAX)]
 

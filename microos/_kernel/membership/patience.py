@@ -10,7 +10,7 @@ Source: Jacobson, "Congestion Avoidance and Control" (SIGCOMM 1988), section 2.
 
 from math import inf
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._kernel.membership.health import CpuSupply, health_of
 from microos._kernel.membership.ring_membership import advert_of
 from microos.gossip.members import GossipMember, MemberState

@@ -1,7 +1,7 @@
 """How nodes announce their part in the ring and the Raft group, and read each other's.
 
     settings, departure ─▶ gossip user state ─▶ every node's member table
-    member table ─▶ OwnershipProposer (on the leader; `ring_ownership.py`)
+    member table ─▶ OwnershipProposer (on the leader; `ownership/state_machine.py`)
     member table ─▶ AutopilotDriver (on the leader), VoteHandover
 
 A departing node first announces that it is giving up its slots. It keeps serving requests until
@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.membership.driver import GossipDriver
 from microos._kernel.membership.health import health_of

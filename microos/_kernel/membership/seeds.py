@@ -16,8 +16,8 @@ from math import inf
 
 import trio
 
-from microos._base.clock import next_second
 from microos._base.security.user_credential import ADMISSION_ADVICE
+from microos._base.timing.clock import next_second
 from microos._base.types import Address, is_ip_address, is_loopback, is_remote_ip, parse_address
 from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory

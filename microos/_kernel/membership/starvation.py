@@ -21,9 +21,9 @@ from collections import deque
 from math import inf
 from typing import NamedTuple
 
-from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric import Histogram
+from microos._base.timing.clock import next_second
 from microos._base.types import NodeId
 from microos._kernel.local.runtime import Runtime
 from microos._kernel.membership.directory import MemberDirectory

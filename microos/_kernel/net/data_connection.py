@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Protocol, cast
 import trio
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.clock import next_second
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.clock import next_second
 from microos._base.types import Address, NodeId
 from microos._kernel.execution.scheduler import Scheduler, TrioScheduler
 from microos._kernel.net import wire

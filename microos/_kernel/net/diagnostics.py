@@ -7,8 +7,8 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
 from microos._base.telemetry.log_record import LogRecord, log_event
+from microos._base.timing.clock import Clock
 from microos._base.types import Address, BootId, NodeId
 
 FOREIGN_INTERVAL = 60.0

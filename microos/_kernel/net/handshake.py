@@ -47,10 +47,10 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.security.keyring import DecryptionError
 from microos._base.security.user_credential import NO_PROOF, NONCE_SIZE, PROOF_SIZE, UserCredential
+from microos._base.timing.clock import Clock
 from microos._base.types import Address, BootId, NodeId
 from microos._kernel.net import wire
 from microos._kernel.net.network import ByteStream, TlsSession, TlsSessionFactory

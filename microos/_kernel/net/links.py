@@ -29,11 +29,11 @@ from functools import partial
 import trio
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
-from microos._base.duration import DerivedTimeouts
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.security.keyring import DecryptionError
 from microos._base.security.user_credential import UserCredential
+from microos._base.timing.clock import Clock
+from microos._base.timing.duration import DerivedTimeouts
 from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._kernel.net import wire
 from microos._kernel.net.data_connection import DataConnections

@@ -23,9 +23,14 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from microos._base.forks import close_in_children
-from microos._base.hashing import label_hash
-from microos._base.platform import SOCKET_PATH_MAX, is_dead_socket, peer_process_id, socket_path
+from microos._base.encoding.hashing import label_hash
+from microos._base.process.forks import close_in_children
+from microos._base.process.platform import (
+    SOCKET_PATH_MAX,
+    is_dead_socket,
+    peer_process_id,
+    socket_path,
+)
 from microos._base.security.paths import why_untrusted
 from microos._base.security.user_credential import is_private, make_private
 from microos._base.test_runs import current_test_run

@@ -20,7 +20,7 @@ a restarted peer, which has a new boot ID, replaces all existing connections.
 
 from __future__ import annotations
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._base.types import Address, NodeId, RandomSource
 from microos._kernel.net.link import PeerLink
 from microos._kernel.net.outbox import FrameQueue

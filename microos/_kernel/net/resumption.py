@@ -40,12 +40,12 @@ from typing import Protocol
 import trio
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock, next_second
-from microos._base.duration import DerivedTimeouts
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.security.user_credential import UserCredential
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.backoff import Backoff
+from microos._base.timing.clock import Clock, next_second
+from microos._base.timing.duration import DerivedTimeouts
 from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos._kernel.net.diagnostics import RejectionReporter
 from microos._kernel.net.handshake import (
@@ -270,7 +270,7 @@ class Watchdogs:
         self.has_siblings = False
         """Whether local links lead to a shared directory's processes, with no NAT in between."""
         self.cpu_supplies: Callable[[NodeId], Collection[str]] = lambda node_id: ()
-        """Returns the `CpuSupply` of this node and of a peer (`_kernel/membership/starvation.py`)."""
+        """Returns the `CpuSupply` of this node and of a peer (`membership/starvation.py`)."""
         self.shortest_lease: Callable[[], float] = lambda: inf
         """Returns the shortest TTL among the leases that this node holds, in seconds."""
 

@@ -27,8 +27,9 @@ from typing import TypeVar
 
 import trio
 
-from microos._base import limits, platform
-from microos._base.forks import close_in_children
+from microos._base import limits
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._base.security.user_credential import is_private
 from microos._base.types import Address, is_loopback_host, parse_address
 from microos._kernel.net.network import ByteStream, StreamListener, UdpSocket

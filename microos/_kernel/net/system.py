@@ -26,12 +26,13 @@ from pathlib import Path
 
 import trio
 
-from microos._base import limits, platform
-from microos._base.forks import close_in_children
-from microos._base.platform import ROOT
-from microos._base.reading import read_some
+from microos._base import limits
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
+from microos._base.process.platform import ROOT
 from microos._base.types import Address
 from microos._kernel.net.network import LOCAL, Buffer, bind_channel
+from microos._kernel.net.reading import read_some
 
 DATAGRAMS_PER_WAKE = 64
 """Maximum datagrams read per wake-up, so that a burst doesn't starve other tasks."""

@@ -21,8 +21,7 @@ from typing import NamedTuple
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from microos._base.platform import private_file
-from microos._base.reading import read_some
+from microos._base.process.platform import private_file
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._kernel.net.certificates import (
     SERIAL_BITS,
@@ -35,6 +34,7 @@ from microos._kernel.net.certificates import (
     uri_of,
 )
 from microos._kernel.net.network import Buffer
+from microos._kernel.net.reading import read_some
 from microos.errors import RemoteProtocolError
 
 ALPN = "microos/1"

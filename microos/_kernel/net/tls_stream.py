@@ -15,8 +15,8 @@ from typing import cast
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
 from microos._base.security.keyring import DecryptionError
+from microos._base.timing.clock import Clock
 from microos._kernel.net.diagnostics import TlsError
 from microos._kernel.net.network import Buffer, ByteStream, PollableStream, TlsSession
 from microos.errors import RemoteProtocolError

@@ -47,7 +47,7 @@ from enum import IntEnum
 import msgspec
 
 from microos._base import limits
-from microos._base.hashing import crc32, xxh3
+from microos._base.encoding.hashing import crc32, xxh3
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._base.types import BootId
 from microos.errors import RemoteProtocolError

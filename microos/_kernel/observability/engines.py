@@ -18,8 +18,8 @@ from math import inf
 
 import trio
 
+from microos._base.addresses.urls import redact_url, redact_urls
 from microos._base.telemetry.log_record import log_event
-from microos._base.urls import redact_url, redact_urls
 from microos._kernel.local.local_node import LocalNode
 from microos._kernel.local.tasks import NodeTasks
 from microos._kernel.observability.telemetry import NodeTelemetry

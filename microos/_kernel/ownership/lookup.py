@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.local.local_node import LocalNode
@@ -29,7 +29,7 @@ TIMEOUT = 5.0
 
 
 class RingOwnership:
-    """Connects the ring's state machine and proposer (`ring_ownership.py`) to the kernel."""
+    """Connects the ring's state machine and proposer (`state_machine.py`) to the kernel."""
 
     def __init__(
         self,

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 import msgspec
 import trio
 
-from microos._base.clock import Clock, next_second
-from microos._base.codec import Decoder
-from microos._base.exceptions import error_from_name
+from microos._base.encoding.codec import Decoder
+from microos._base.failures.exceptions import error_from_name
+from microos._base.timing.clock import Clock, next_second
 from microos._base.types import NodeId, Revision, SessionId, pack_position
 from microos._kernel.calls.peer import DeferredResponder
 from microos.errors import MicroosError

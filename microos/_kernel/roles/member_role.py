@@ -23,9 +23,9 @@ from typing import Literal
 
 import trio
 
-from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.clock import next_second
 from microos._base.types import Index, NodeId
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.client.group import ClientGroup

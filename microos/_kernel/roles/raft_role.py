@@ -1,7 +1,7 @@
 """Runs the group that matches a node's role, and publishes it as `log.group`.
 
 A client only ever streams the replicated state, through a `ClientGroup`. A node that may hold the
-log changes roles over time, which `member/role.py` adds to this class.
+log changes roles over time, which `member_role.py` adds to this class.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 import trio
 
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.consensus.client.group import ClientGroup

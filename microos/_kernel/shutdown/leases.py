@@ -18,10 +18,10 @@ from contextlib import contextmanager
 
 import trio
 
-from microos._base.scopes import CancelScopes
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.quorum_check import QuorumCheck
 from microos._kernel.consensus.sessions.session import NodeSession
+from microos._kernel.execution.scopes import CancelScopes
 from microos._kernel.local.runtime import Runtime
 from microos.settings import Settings
 

@@ -31,8 +31,8 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import crc32
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import crc32
 from microos._base.types import NodeId
 from microos._kernel.storage.disk import Disk, DiskFile
 from microos.errors import RemoteProtocolError, StorageError

@@ -34,9 +34,10 @@ from weakref import ref
 
 import lmdb
 
-from microos._base import limits, platform
-from microos._base.forks import close_in_children
-from microos._base.hashing import xxh3
+from microos._base import limits
+from microos._base.encoding.hashing import xxh3
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._kernel.storage.files import is_numbered
 from microos._kernel.storage.tables import TABLE_PREFIX, LoadedTable
 

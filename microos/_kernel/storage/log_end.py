@@ -14,7 +14,7 @@ import struct
 from contextlib import suppress
 from typing import NamedTuple
 
-from microos._base.hashing import crc32
+from microos._base.encoding.hashing import crc32
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import DirectoryIdentity, read_file
 

@@ -51,7 +51,7 @@ from itertools import pairwise
 
 import msgspec
 
-from microos._base.hashing import crc32
+from microos._base.encoding.hashing import crc32
 from microos._kernel.storage.files import DirectoryIdentity
 
 MAGIC = b"MICROWAL"

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import Index, NodeId
 from microos._kernel.storage.files import CorruptionError, DirectoryIdentity
 from microos._kernel.storage.log_end import LogEnd

@@ -49,8 +49,8 @@ from itertools import chain
 import xxhash
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import crc32, xxh3
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import crc32, xxh3
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import (
     CorruptionError,

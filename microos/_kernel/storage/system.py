@@ -28,8 +28,8 @@ from weakref import finalize
 import outcome
 import trio
 
-from microos._base import platform
-from microos._base.forks import close_in_children
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._base.security.paths import why_untrusted
 from microos._kernel.storage.disk import Buffer
 from microos.errors import StorageError

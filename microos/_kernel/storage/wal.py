@@ -34,7 +34,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index
 from microos._kernel.storage.disk import Disk, DiskFile
 from microos._kernel.storage.files import (

@@ -24,7 +24,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import Address, NodeId
 from microos._kernel.local.local_node import LocalNode
 from microos._kernel.local.tasks import NodeTasks

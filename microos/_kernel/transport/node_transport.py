@@ -14,9 +14,9 @@ from functools import partial
 
 import trio
 
-from microos._base.duration import DerivedTimeouts
-from microos._base.hashing import label_hash
+from microos._base.encoding.hashing import label_hash
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.duration import DerivedTimeouts
 from microos._base.types import (
     Address,
     BootId,

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import trio
 
-from microos._base.clock import next_second
+from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import without_suspicions
 from microos._kernel.net.diagnostics import LinkLost

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import trio
 
-from microos._base.backoff import Backoff
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.backoff import Backoff
 from microos._base.types import Address, BootId, NodeId, parse_address, parse_port_range
 from microos._kernel.kernel import Kernel
 from microos._kernel.workers.lifetime import dismiss_companions

@@ -37,8 +37,8 @@ from typing import Literal, Self, TypeVar
 import msgspec
 import trio
 
-from microos._base import platform
-from microos._base.forks import close_in_children
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._kernel.net.local import WORKERS_DIRECTORY, private_directory, registration_files
 from microos._kernel.storage.system import DiskThread, SystemDisk, lock_fingerprint
 from microos._kernel.workers.registry import Registrations, WorkerRegistration, WorkerRegistry

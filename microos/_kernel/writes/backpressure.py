@@ -41,11 +41,11 @@ from typing import TypeVar
 
 import trio
 
-from microos._base import shared_state
-from microos._base.backoff import Backoff
-from microos._base.clock import Clock
-from microos._base.exceptions import is_overload, is_raised_as
-from microos._base.shedding import RETRY_AFTER
+from microos._base.concurrency import shared_state
+from microos._base.failures.exceptions import is_overload, is_raised_as
+from microos._base.overload.shedding import RETRY_AFTER
+from microos._base.timing.backoff import Backoff
+from microos._base.timing.clock import Clock
 from microos._base.types import RandomSource
 from microos._kernel.execution.handle import current_deadline, in_caller, in_node
 from microos._kernel.execution.portal.portal import Portal

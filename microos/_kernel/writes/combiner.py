@@ -33,10 +33,10 @@ from typing import Generic, NoReturn, Protocol, TypeVar, cast
 import msgspec
 
 from microos._base import limits
-from microos._base.alarm import TimerAlarm
-from microos._base.backoff import Backoff
-from microos._base.callbacks import do_nothing
-from microos._base.exceptions import copy_error
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.failures.exceptions import copy_error
+from microos._base.timing.alarm import TimerAlarm
+from microos._base.timing.backoff import Backoff
 from microos._base.types import RandomSource
 from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.execution.handle import current_front_end, run_inline

@@ -28,10 +28,11 @@ from typing import NoReturn, TypeVar
 
 import msgspec
 
-from microos._base import limits, shared_state
-from microos._base.callbacks import do_nothing
-from microos._base.hashing import xxh3
-from microos._base.window import TransferWindow
+from microos._base import limits
+from microos._base.concurrency import shared_state
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.hashing import xxh3
+from microos._base.overload.window import TransferWindow
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.handle import in_caller

@@ -21,8 +21,9 @@ from math import inf
 
 import msgspec
 
-from microos._base import limits, shared_state
-from microos._base.shedding import RETRY_AFTER, Admission, LoadShedder
+from microos._base import limits
+from microos._base.concurrency import shared_state
+from microos._base.overload.shedding import RETRY_AFTER, Admission, LoadShedder
 from microos._kernel.execution.handle import current_deadline
 from microos.errors import ConflictError, NoQuorumError, OverloadedError, UnavailableError
 

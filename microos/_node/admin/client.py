@@ -31,8 +31,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from microos._base import limits
-from microos._base.hashing import label_hash
-from microos._base.platform import ROOT, peer_user_id, socket_path
+from microos._base.encoding.hashing import label_hash
+from microos._base.process.platform import ROOT, peer_user_id, socket_path
 from microos._base.security.paths import why_untrusted
 from microos._base.security.user_credential import (
     ADMISSION_ADVICE,

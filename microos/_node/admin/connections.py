@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from microos._base import limits
-from microos._base.clock import Clock
 from microos._base.security.access import Authorizer
+from microos._base.timing.clock import Clock
 from microos._kernel.net import network
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import OverloadedError

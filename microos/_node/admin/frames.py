@@ -28,7 +28,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import ENCODE_ERRORS, Decoder, encode_in_order
+from microos._base.encoding.codec import ENCODE_ERRORS, Decoder, encode_in_order
 from microos._kernel.net.wire import Channel, pack_frame
 from microos.errors import LimitError, RejectedError, RemoteProtocolError
 from microos.rpc.messages import (

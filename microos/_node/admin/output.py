@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from microos._base.jsonable import to_jsonable as to_jsonable
+from microos._base.encoding.jsonable import to_jsonable as to_jsonable
 
 Result = TypeVar("Result", bound=msgspec.Struct)
 Cell = Callable[[Any], object]

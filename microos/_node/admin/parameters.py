@@ -14,7 +14,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.duration import duration_seconds
+from microos._base.timing.duration import duration_seconds
 from microos._node.admin.short_ids import NODE_ID
 
 PAGE_SIZE = 50

@@ -48,7 +48,7 @@ from microos.errors import MicroosError, RejectedError
 if TYPE_CHECKING:
     import trio
 
-    from microos._base.clock import Clock
+    from microos._base.timing.clock import Clock
     from microos._base.values.writer import Format
     from microos._node.node import Node
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
 from microos._base.security.access import Authorizer
+from microos._base.timing.clock import Clock
 from microos._kernel.net import network
 from microos._kernel.net.wire import Channel, FrameReader
 from microos._node.admin.frames import (

@@ -24,7 +24,7 @@ from typing import Any
 
 import trio
 
-from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
+from microos._base.failures.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address
 from microos._kernel.execution.portal.front_ends import (

@@ -28,10 +28,10 @@ from pathlib import Path
 
 import trio
 
-from microos._base import platform
 from microos._base.app_server import SERVER_SIGNALS
-from microos._base.forks import close_in_children
 from microos._base.interpreter import python_command
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._base.telemetry.log_record import log_event
 from microos._base.version import microos_version
 from microos._kernel.kernel import Kernel

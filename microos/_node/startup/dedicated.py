@@ -20,9 +20,9 @@ import time
 import traceback
 from collections.abc import Callable
 
-from microos._base import platform
 from microos._base.app_server import AppServer, declare_server
-from microos._base.forks import close_in_children
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._node.startup.companion import run_companion
 from microos.log._handlers import share_log_files
 from microos.log._output import pause_logging, resume_logging

@@ -23,15 +23,15 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from microos._base import forks, platform
 from microos._base.app_server import AppServer
-from microos._base.clock import SystemClock, next_second
+from microos._base.process import forks, platform
 from microos._base.security.access import POLICY_LOAD_TIMEOUT
 from microos._base.security.user_credential import is_own_data_dir
 from microos._base.telemetry.identity import identify
 from microos._base.telemetry.log_record import DiagnosticConverter, log_event
 from microos._base.telemetry.metric_registry import MetricFamily, process_registry
 from microos._base.telemetry.span_recorder import recorders
+from microos._base.timing.clock import SystemClock, next_second
 from microos._base.types import DEFAULT_NODE, Address, is_loopback
 from microos._kernel.execution import current_node as current
 from microos._kernel.execution.portal.blocked_loop import BlockedLoopDetector

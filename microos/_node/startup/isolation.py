@@ -16,8 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from microos._base import platform
-from microos._base.fields import FieldValidationError, convert_field, setting_types
+from microos._base.process import platform
+from microos._base.python.fields import FieldValidationError, convert_field, setting_types
 from microos._base.test_runs import RunOrigin, current_test_run
 from microos.settings import Settings
 from microos.settings._sources import DEFAULT_FILE, read_environment, read_file

@@ -9,10 +9,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._base.types import pack_position
-from microos._kernel.consensus.disk.salvage import SalvagedLog, salvage_identity, salvage_log
-from microos._kernel.consensus.disk.upgrade import require_replayable
 from microos._kernel.formation.recovery import NO_STATE, RecoveryReport, rebuild_state
 from microos._kernel.kernel import Kernel
 from microos._kernel.local.files import NodeFiles
@@ -20,8 +18,10 @@ from microos._kernel.local.local_node import open_local_node
 from microos._kernel.local.runtime import Runtime, system
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import CorruptionError, DirectoryIdentity, load_identity
+from microos._kernel.storage.salvage import SalvagedLog, salvage_identity, salvage_log
 from microos._kernel.storage.system import SystemDisk
 from microos._kernel.storage.unsupported import reject_unsupported_directory
+from microos._kernel.storage.upgrade import require_replayable
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.errors import StorageError

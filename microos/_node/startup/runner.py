@@ -26,7 +26,7 @@ import trio
 from msgspec.structs import astuple
 
 from microos._base.app_server import AppServer
-from microos._base.internals import warn_of_change
+from microos._base.python.internals import warn_of_change
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.workers.pacing import ReadPacer

@@ -20,8 +20,9 @@ from pathlib import Path
 import msgspec
 import trio
 
-from microos._base import app_server, platform
+from microos._base import app_server
 from microos._base.app_server import AppServer
+from microos._base.process import platform
 from microos._base.security.keyring import parse_keys
 from microos._base.telemetry.log_record import log_event
 from microos._base.test_runs import current_test_run

@@ -26,8 +26,8 @@ from urllib.parse import parse_qsl
 
 import trio
 
-from microos._base.forks import close_in_children
 from microos._base.limits import KIB
+from microos._base.process.forks import close_in_children
 from microos._base.telemetry.span_recorder import internal_work
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of

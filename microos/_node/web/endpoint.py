@@ -28,9 +28,9 @@ from urllib.parse import unquote
 import msgspec
 import trio
 
-from microos._base.codec import DECODE_ERRORS
-from microos._base.extras import missing_extra
+from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.limits import MIB
+from microos._base.python.extras import missing_extra
 from microos._base.security.access import OWNER_NAME, Actor, ActorKind, Identity, on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import EncodedValue

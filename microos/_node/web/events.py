@@ -36,7 +36,7 @@ from cloudevents.core.exceptions import CloudEventValidationError
 from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import REQUIRED_ATTRIBUTES, CloudEvent
 
-from microos._base.codec import DECODE_ERRORS
+from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.values import EncodedValue
 from microos._node.admin.operations.event import NewEvent
 from microos.event._cloud_events import BATCH, EVENT, JSON

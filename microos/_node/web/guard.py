@@ -29,7 +29,7 @@ from contextlib import suppress
 from hmac import compare_digest
 from typing import Any, NamedTuple
 
-from microos._base.networks import client_of, parse_ip
+from microos._base.addresses.networks import client_of, parse_ip
 from microos._base.security.access import Identity
 from microos._base.security.console_logins import SESSION_PREFIX
 from microos._base.security.web_request import RequestSender, peer_of

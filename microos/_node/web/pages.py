@@ -26,7 +26,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos._node.web.responses import RawResponse
 
 if TYPE_CHECKING:

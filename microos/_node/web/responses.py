@@ -21,8 +21,8 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from microos import errors
-from microos._base.exceptions import is_overload, is_raised_as
-from microos._base.shedding import RETRY_AFTER
+from microos._base.failures.exceptions import is_overload, is_raised_as
+from microos._base.overload.shedding import RETRY_AFTER
 from microos._node.admin.output import to_jsonable
 from microos.rpc.failure import shown_fields
 

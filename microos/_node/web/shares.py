@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from microos._base.shedding import RETRY_AFTER
+from microos._base.overload.shedding import RETRY_AFTER
 from microos.errors import OverloadedError
 
 

@@ -18,11 +18,11 @@ from typing import Any, NoReturn, Protocol
 import msgspec
 import trio
 
-from microos._base.codec import encode
-from microos._base.exceptions import (
+from microos._base.concurrency.task_pool import TaskPool
+from microos._base.encoding.codec import encode
+from microos._base.failures.exceptions import (
     mark_as_request_error,
 )
-from microos._base.task_pool import TaskPool
 from microos._base.telemetry.log_record import safe_str
 from microos._base.telemetry.span import EVENT_ID
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall

@@ -40,7 +40,7 @@ from math import ceil, inf
 import msgspec
 
 from microos._base import limits
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
 from microos.event._groups.failures import Intervention
 from microos.event._record import (

@@ -5,7 +5,7 @@ The consumer only reports that. Its group compares it with the others (`Consumer
 
 from math import inf
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 
 FAILING_KEYS = 5
 """A consumer is failing once this many different keys have failed, with no success in between."""

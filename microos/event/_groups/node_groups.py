@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from microos._base import limits
-from microos._base.clock import next_second
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric import Counter
+from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos.discovery._eligibility import Eligibility
 from microos.errors import (

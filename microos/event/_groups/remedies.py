@@ -19,8 +19,8 @@ from contextlib import suppress
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_count, require_seconds, require_str
-from microos._base.exceptions import MultiStepChange
+from microos._base.failures.exceptions import MultiStepChange
+from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.values import UNTYPED
 from microos._kernel.kernel import Kernel

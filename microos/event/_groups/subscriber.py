@@ -50,8 +50,8 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import encode
-from microos._base.task_pool import TaskPool
+from microos._base.concurrency.task_pool import TaskPool
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.consensus.sessions.session import NodeSession

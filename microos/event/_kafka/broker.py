@@ -8,7 +8,6 @@ from weakref import WeakSet
 
 import trio
 
-from microos._base.kafka_url import LEGAL_TOPIC
 from microos._kernel.kernel import Kernel
 from microos.event._groups.state_machine import ConsumerGroup
 from microos.event._groups.subscriber import GroupConsumer
@@ -21,6 +20,7 @@ from microos.event._kafka.records import base_position
 from microos.event._log.chunk import EventFilter
 from microos.event._record import StoredEvent, decode_record
 from microos.event._topic import is_broker_topic
+from microos.settings._kafka_url import LEGAL_TOPIC
 
 
 class KafkaBroker:

@@ -29,8 +29,7 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec  # ty
 from confluent_kafka.cimpl import NewTopic
 
 from microos._base import limits
-from microos._base.kafka_url import parse_url
-from microos._base.urls import REDACTED
+from microos._base.addresses.urls import REDACTED
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -42,6 +41,7 @@ from microos.errors import (
 from microos.event._kafka.records import from_kafka
 from microos.event._record import StoredEvent
 from microos.event._topic import topic_matches
+from microos.settings._kafka_url import parse_url
 
 # The other modules import the client library through this one.
 __all__ = ["Consumer", "KafkaError", "KafkaException", "Producer", "TopicPartition"]

@@ -25,9 +25,8 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.alarm import TimerAlarm
-from microos._base.callbacks import do_nothing
-from microos._base.kafka_url import LEGAL_TOPIC
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.alarm import TimerAlarm
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.scheduler import Scheduler, TrioScheduler, Waiter
 from microos._kernel.kernel import Kernel
@@ -49,6 +48,7 @@ from microos.event._kafka.cluster import (
 )
 from microos.event._kafka.records import base_position, to_kafka
 from microos.event._record import EventRecord
+from microos.settings._kafka_url import LEGAL_TOPIC
 
 _DEFAULTS = {
     "partitioner": "murmur2_random",  # The Java client's, so that its keys mix with ours.

@@ -19,7 +19,7 @@ from operator import attrgetter
 
 import msgspec
 
-from microos._base.codec import DECODE_ERRORS
+from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.limits import MIB
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
 from microos.event._groups.delivery import CROWDED, ConsumerCore, _PartitionCursor, _PendingEvent

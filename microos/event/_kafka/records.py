@@ -26,8 +26,8 @@ from zlib import crc32
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS, ENCODE_ERRORS, encode, encode_in_order
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import DECODE_ERRORS, ENCODE_ERRORS, encode, encode_in_order
+from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.trace_context import (
     extract_parent,
     format_traceparent,

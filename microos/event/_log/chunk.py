@@ -14,7 +14,7 @@ from math import inf
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos.errors import RemoteProtocolError
 from microos.event._record import PARTITIONS, EventRecord, StoredEvent, decode_record, key_hash
 from microos.event._topic import PLATFORM_PREFIX, matches_any

@@ -14,7 +14,7 @@ from contextlib import suppress
 import trio
 
 from microos._base import limits
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import is_numbered, read_file, replace_file, wrap_os_errors
 from microos.errors import StorageError

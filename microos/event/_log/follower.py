@@ -7,7 +7,7 @@ one cancels `next_page` and calls it again, which loses no events.
 
 from __future__ import annotations
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos.errors import UnavailableError, UncertainError
 from microos.event._log.chunk import EventFilter
 from microos.event._store import READ_WAIT, EventPage, EventStore

@@ -15,7 +15,7 @@ from struct import Struct
 
 import msgspec
 
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos.errors import RemoteProtocolError
 
 WINDOW = 600_000_000

@@ -17,9 +17,9 @@ from math import inf
 import trio
 
 from microos._base import limits
-from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.clock import next_second
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import advert_of

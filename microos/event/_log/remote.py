@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from microos._base.backoff import Backoff
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId
 from microos._kernel.consensus.ask_member.failover import MemberAsker, is_verdict
 from microos._kernel.kernel import Kernel

@@ -23,12 +23,12 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import xxh3
+from microos._base.overload.window import TransferWindow
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId
-from microos._base.window import TransferWindow
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.kernel import Kernel

@@ -25,7 +25,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos._base.types import SessionId, pack_position
 from microos._kernel.consensus.retention import ClockReading, ClockTime, RetentionClock
 from microos.errors import ConflictError, LimitError, OverloadedError

@@ -40,10 +40,10 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._base.clock import next_second
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.backoff import Backoff
+from microos._base.timing.clock import next_second
 from microos._base.types import BootId, NodeId
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.kernel import Kernel

@@ -22,7 +22,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.calls.outgoing import Outcome
 from microos._kernel.kernel import Kernel

@@ -27,8 +27,8 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.arguments import require_str
-from microos._base.codec import ENCODE_ERRORS, Decoder, encode, type_name
+from microos._base.encoding.codec import ENCODE_ERRORS, Decoder, encode, type_name
+from microos._base.python.arguments import require_str
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import is_in_trace

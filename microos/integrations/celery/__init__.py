@@ -24,7 +24,7 @@ its worker's main process would.
 
 from typing import TYPE_CHECKING
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.integrations.celery._services import celery_services

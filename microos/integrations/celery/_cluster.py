@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 from celery import _state
 
 from microos import blocking
-from microos._base.backoff import Backoff
-from microos._base.internals import read_internal
+from microos._base.python.internals import read_internal
+from microos._base.timing.backoff import Backoff
 from microos._kernel.workers.siblings import SERVED
 from microos.errors import SettingsError, UnavailableError, UncertainError
 from microos.integrations._buckets import run_with_node

@@ -48,7 +48,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 from kombu.utils.imports import symbol_by_name
 
-from microos._base.internals import read_internal
+from microos._base.python.internals import read_internal
 from microos._endpoints.remote import remote
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.membership.starvation import SUSPENSION_MIN

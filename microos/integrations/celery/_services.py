@@ -15,7 +15,7 @@ from celery.utils.nodenames import default_nodename
 from celery.utils.time import rate
 
 from microos._base import limits
-from microos._base.internals import read_internal
+from microos._base.python.internals import read_internal
 from microos._endpoints.remote import DECLARATION
 from microos.errors import SettingsError
 from microos.integrations.celery import _execution

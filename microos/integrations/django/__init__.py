@@ -10,12 +10,12 @@ TASKS = {"default": {"BACKEND": "microos.integrations.django.MicroosTaskBackend"
 
 from typing import TYPE_CHECKING
 
-from microos._base.exports import export_lazily
+from microos._base.python.exports import export_lazily
 
 try:
     import django as _django  # noqa: F401
 except ImportError as error:
-    from microos._base.extras import missing_extra
+    from microos._base.python.extras import missing_extra
 
     raise ImportError(missing_extra(__name__, "django")) from error
 

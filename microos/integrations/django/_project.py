@@ -14,7 +14,7 @@ from django.conf import settings as django_settings
 from django.db import DEFAULT_DB_ALIAS
 from django.utils.module_loading import import_string, module_has_submodule
 
-from microos._base.fields import TABLES
+from microos._base.python.fields import TABLES
 from microos.errors import SettingsError
 from microos.service._service import Service
 from microos.settings import Settings

@@ -30,8 +30,8 @@ from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
-from microos._base.exceptions import mark_as_request_error
-from microos._base.extras import missing_extra
+from microos._base.failures.exceptions import mark_as_request_error
+from microos._base.python.extras import missing_extra
 from microos._base.telemetry.identity import identity
 from microos._endpoints.remote import DECLARATION, remote
 from microos._kernel.execution.current_node import deferred_node

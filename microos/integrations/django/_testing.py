@@ -17,7 +17,7 @@ import trio
 from django.db import connections
 from django.db.backends.signals import connection_created
 
-from microos._base.exceptions import ORIGIN
+from microos._base.failures.exceptions import ORIGIN
 from microos.errors import RejectedError
 from microos.integrations._frameworks import logger
 from microos.settings import Settings

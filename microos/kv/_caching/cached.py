@@ -16,9 +16,9 @@ from types import CodeType, SimpleNamespace
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
 from weakref import WeakKeyDictionary
 
-from microos._base.arguments import require_bool, require_seconds
-from microos._base.exceptions import importable_name
-from microos._base.signatures import signature_of
+from microos._base.failures.exceptions import importable_name
+from microos._base.python.arguments import require_bool, require_seconds
+from microos._base.python.signatures import signature_of
 from microos._base.values import Codec, hints_of, storage_codec_of
 from microos._kernel.execution.current_node import current_node
 from microos._kernel.execution.portal.front_ends import front_ends_of

@@ -29,7 +29,7 @@ from uuid import UUID
 
 import msgspec
 
-from microos._base.exceptions import importable_name
+from microos._base.failures.exceptions import importable_name
 
 _BY_REPR = (float, complex, Decimal, date, timedelta, range)
 """Classes whose `repr` captures the entire value. A subclass's `repr` may not."""

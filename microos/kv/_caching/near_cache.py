@@ -31,7 +31,8 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from math import inf
 
-from microos._base import limits, shared_state
+from microos._base import limits
+from microos._base.concurrency import shared_state
 from microos._base.telemetry.metric import Counter, Gauge
 from microos._kernel.kernel import Kernel
 from microos.kv._memory.watches import KeyWatches, StreamLease

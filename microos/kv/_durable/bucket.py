@@ -302,7 +302,7 @@ class DurableBucket(Bucket[T]):
 
 
 class _DurableUpdateTarget:
-    """Adapts one key to the update combiner (`_kernel/writes/combiner.py`), with its entry as state."""
+    """Adapts one key to the `UpdateCombiner`, with its entry as state."""
 
     def __init__(self, store: DurableStore, path: DataPath | None, name: bytes) -> None:
         self._store = store

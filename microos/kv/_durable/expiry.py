@@ -17,7 +17,7 @@ from math import inf
 
 import trio
 
-from microos._base.clock import next_second
+from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError
 from microos.kv._durable.state_machine import DurableStateMachine, DurableTick, DurableWritten

@@ -31,7 +31,7 @@ import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base import limits
-from microos._base.codec import DECODE_ERRORS, encode, encode_in_parts
+from microos._base.encoding.codec import DECODE_ERRORS, encode, encode_in_parts
 from microos._base.types import SessionId, pack_position, unpack_position
 from microos.errors import LimitError, RejectedError
 from microos.kv._durable.ttl_clock import EpochTerm, RecordWallClock, ResumeTtlClock, TtlClock

@@ -28,11 +28,11 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.codec import Decoder
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder
+from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
+from microos._base.timing.clock import Clock
 from microos._base.types import NodeId, unpack_position
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.ask_member.queries import MemberQuery

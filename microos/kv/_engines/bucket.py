@@ -21,8 +21,8 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from microos._base import limits
-from microos._base.backoff import Backoff
 from microos._base.security.access import RESERVED_PREFIXES
+from microos._base.timing.backoff import Backoff
 from microos._base.types import Version
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.handle import Executor, in_caller, in_node, run_inline
@@ -394,7 +394,7 @@ def _live_version(entry: bytes | None) -> bytes:
 
 @dataclass(frozen=True)
 class _EngineUpdateTarget:
-    """Adapts one key to the update combiner (`_kernel/writes/combiner.py`), with its entry as state."""
+    """Adapts one key to the `UpdateCombiner`, with its entry as state."""
 
     bucket: EngineBucket[Any]
     path: DataPath | None

@@ -30,9 +30,9 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.engine_errors import connection_error
-from microos._base.extras import missing_extra
-from microos._base.urls import engine_kind, redact_urls
+from microos._base.addresses.urls import engine_kind, redact_urls
+from microos._base.failures.engine_errors import connection_error
+from microos._base.python.extras import missing_extra
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.blocking_scheduler import BlockingScheduler
 from microos._kernel.execution.scheduler import Scheduler, Waiter

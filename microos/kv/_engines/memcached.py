@@ -26,7 +26,7 @@ from pymemcache import Client
 from pymemcache.exceptions import MemcacheError
 
 from microos._base import limits
-from microos._base.engine_errors import connection_error
+from microos._base.failures.engine_errors import connection_error
 from microos.errors import (
     LimitError,
     MicroosError,

@@ -18,7 +18,7 @@ from typing import Any
 
 import trio
 
-from microos._base.exceptions import MultiStepChange
+from microos._base.failures.exceptions import MultiStepChange
 from microos._base.types import Version
 from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import Bucket

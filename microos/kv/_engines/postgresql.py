@@ -34,7 +34,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
 from psycopg.pq.abc import PGresult
 
-from microos._base.engine_errors import connection_error, is_rejected_login
+from microos._base.failures.engine_errors import connection_error, is_rejected_login
 from microos.errors import MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.kv._engines.backend import (
     COUNTER_MAX,

@@ -35,7 +35,7 @@ from redis.exceptions import (
     TryAgainError,
 )
 
-from microos._base.engine_errors import connection_error
+from microos._base.failures.engine_errors import connection_error
 from microos.errors import LimitError, MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.kv._engines.backend import (
     COUNTER_MAX,

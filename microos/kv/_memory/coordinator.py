@@ -18,7 +18,7 @@ from math import inf
 from sys import maxsize
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span_recorder import SpanRecorder
 from microos._kernel.calls.capacity import WeightedSemaphore

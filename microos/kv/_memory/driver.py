@@ -21,8 +21,8 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.alarm import Alarm
 from microos._base.telemetry.durations import SpanDurations
+from microos._base.timing.alarm import Alarm
 from microos._base.types import NodeId
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.store_connection import REQUESTS_MAX

@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.clock import next_second
+from microos._base.timing.clock import next_second
 from microos._base.types import SessionId
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError

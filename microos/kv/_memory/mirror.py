@@ -26,10 +26,10 @@ from typing import NoReturn
 import trio
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._base.clock import next_second
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.backoff import Backoff
+from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos._kernel.storage.files import storage_error
 from microos._kernel.storage.tables import TABLE_PREFIX, TableDirectory, TableWriter

@@ -12,9 +12,9 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple
 
-from microos._base.clock import next_second
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.metric import Counter
+from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos._kernel.storage.tables import TableDirectory, TableReader
 from microos.kv._memory.mirror import CHECK_INTERVAL, tables_of

@@ -14,9 +14,9 @@ from typing import Protocol
 
 import msgspec
 
-from microos._base.alarm import TimerAlarm
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span_recorder import SpanRecorder
+from microos._base.timing.alarm import TimerAlarm
 from microos._base.types import NodeId
 from microos._kernel.calls.data_path import DataPath
 from microos.kv._memory.coordinator import HISTORY_REPLACED, StoreCoordinator, stopped_error

@@ -24,7 +24,7 @@ from functools import partial
 
 import trio
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos._kernel.ownership.state_machine import OwnershipStateMachine

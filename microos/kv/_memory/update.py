@@ -21,7 +21,7 @@ from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int
 
 
 class RingUpdateTarget(msgspec.Struct, frozen=True):
-    """Adapts one key to the update combiner (`_kernel/writes/combiner.py`), with its entry as state."""
+    """Adapts one key to the `UpdateCombiner`, with its entry as state."""
 
     coordinator: StoreCoordinator
     """What runs the operations on this data path, as opposed to the key's coordinator."""

@@ -27,8 +27,8 @@ from typing import Protocol
 import trio
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._base.clock import Clock
+from microos._base.timing.backoff import Backoff
+from microos._base.timing.clock import Clock
 from microos._kernel.calls.store_connection import RequestCallback, RequestOutcome
 from microos.ring.core import RingResponseReceived, SendRingRequest, StoreCore
 from microos.ring.entry import is_newer, is_tombstone

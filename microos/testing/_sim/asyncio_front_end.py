@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from microos._base.exceptions import release_all
+from microos._base.failures.exceptions import release_all
 from microos._endpoints.remote import Caller
 from microos._kernel.execution.handle import context_for_node
 from microos._kernel.execution.portal.event_loop import AsyncioFrontEnd

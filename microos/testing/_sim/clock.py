@@ -23,7 +23,7 @@ from types import TracebackType
 
 import trio
 
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos.testing._sim.simulation import SECOND, TIME_MAX, Simulation, SimulationTimer, instant
 
 MILLION = 1_000_000

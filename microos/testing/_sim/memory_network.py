@@ -34,7 +34,7 @@ from typing import Literal, Protocol
 import trio
 
 from microos._base import limits
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._base.types import Address
 from microos._kernel.net.network import Buffer, bind_channel
 

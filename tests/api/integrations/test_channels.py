@@ -25,7 +25,7 @@ from django.utils.safestring import SafeString
 
 import microos
 from microos import blocking
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.execution.current_node import using_node
 from microos._kernel.execution.portal.event_loop import run_from_any_loop
 from microos._kernel.execution.portal.proxy import handle_of

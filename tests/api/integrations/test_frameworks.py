@@ -24,7 +24,7 @@ from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos._base.exceptions import error_from_name
+from microos._base.failures.exceptions import error_from_name
 from microos._kernel.execution.portal import anyio_threads
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of

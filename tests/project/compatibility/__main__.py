@@ -19,7 +19,7 @@ from typing import Any
 from unittest.mock import patch
 
 import microos
-from microos._base.codec import encode_in_order
+from microos._base.encoding.codec import encode_in_order
 from microos._base.types import BootId
 from microos._kernel.net import wire
 from microos.blocking import Node

@@ -21,7 +21,7 @@ import pytest
 import trio
 
 import microos
-from microos._base.codec import encode_in_order
+from microos._base.encoding.codec import encode_in_order
 from microos._base.types import BootId
 from microos._kernel.net import wire
 from microos._kernel.storage import files

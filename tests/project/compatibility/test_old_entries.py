@@ -10,8 +10,8 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from microos._base.types import Index, Term
-from microos._kernel.consensus.disk.upgrade import _has_old_worker, _is_old_command
 from microos._kernel.storage.snapshot import decode_snapshot
+from microos._kernel.storage.upgrade import _has_old_worker, _is_old_command
 from microos.config import _state_machine as config
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry
 from microos.task import _state_machine as tasks

@@ -13,7 +13,7 @@ from unittest.mock import patch
 from allpairspy import AllPairs
 
 import microos.testing
-from microos._base.exceptions import leaves_of
+from microos._base.failures.exceptions import leaves_of
 from microos.db._backend import BUILTIN_BACKENDS
 from tests.simulation.pairs.circumstances import (
     EVENTS,

@@ -15,7 +15,7 @@ from math import ceil, log2
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import BootId, Incarnation, Index, NodeId, Term, pack_position
 from microos._kernel.ownership.state_machine import OwnershipStateMachine
 from microos.auth import _messages as accounts

@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 import trio
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._kernel.execution.portal.activity import current_activity
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.portal.proxy import Adapter, SameLoopAdapter

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import Address, Index, NodeId, Term
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.peer import DeferredResponder, InlineHandler

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from microos._base.alarm import Alarm
+from microos._base.timing.alarm import Alarm
 from microos.testing._sim.clock import Gate, MachineClock, NodeClock
 from tests.support.simulator.heap_coroutine import Delay
 
 
 class HeapClock(NodeClock):
-    """A `microos._base.clock.Clock` for `HeapNursery` coroutines. It has no `timeout_at`."""
+    """A `microos._base.timing.clock.Clock` for `HeapNursery` coroutines. It has no `timeout_at`."""
 
     def __init__(self, machine_clock: MachineClock, gate: Gate) -> None:
         super().__init__(machine_clock, gate)

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from microos._base.hashing import label_hash
+from microos._base.encoding.hashing import label_hash
 from microos._base.types import parse_address, region_of
 from microos._kernel.net import wire
 from microos._kernel.net.diagnostics import LinkLost

@@ -15,7 +15,7 @@ from typing import cast
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.metric_registry import Registry
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver

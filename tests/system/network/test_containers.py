@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._kernel.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually
 from tests.support.servers.programs import program

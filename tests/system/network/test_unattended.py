@@ -40,7 +40,7 @@ STREAK = 30
 # A disk that fails on request. The agent runs no application code, so this is a `sitecustomize`.
 FAULTS = """
 import os
-from microos._base import platform
+from microos._base.process import platform
 
 sync_file = platform.sync_file
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import httpx
 
-from microos._base.platform import process_info
+from microos._base.process.platform import process_info
 from tests.support.guides import BIN
 from tests.support.processes import TIMEOUT, eventually, free_port
 

@@ -12,7 +12,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos._base import platform
+from microos._base.process import platform
 from microos._kernel.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually, free_port
 from tests.support.servers.programs import uwsgi

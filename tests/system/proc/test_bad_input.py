@@ -16,7 +16,7 @@ from typing import IO
 import pytest
 
 from microos._base import limits
-from microos._base.hashing import label_hash
+from microos._base.encoding.hashing import label_hash
 from microos._base.security.user_credential import NONCE_SIZE, PROOF_SIZE, UserCredential
 from microos._base.types import BootId
 from microos._kernel.net import wire

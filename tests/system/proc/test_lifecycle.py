@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 # The agent imports none of the application, so its disk fails through `sitecustomize`.
 FAULTS = """
 import os
-from microos._base import platform
+from microos._base.process import platform
 
 sync_file = platform.sync_file
 

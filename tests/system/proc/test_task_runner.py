@@ -17,7 +17,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from microos import Settings, blocking
-from microos._base import platform
+from microos._base.process import platform
 from microos._kernel.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually
 

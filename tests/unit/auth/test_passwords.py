@@ -14,7 +14,7 @@ from microos.auth._passwords import create_recovery_proof, verify_recovery_proof
 HASH_IN_A_THREAD = """
 import os
 from concurrent.futures import ThreadPoolExecutor
-from microos._base.platform import resident_memory
+from microos._base.process.platform import resident_memory
 from microos.auth._passwords import hash_secret
 
 with ThreadPoolExecutor(1) as pool:

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import trio
 
-from microos._base.networks import client_of, network_of
+from microos._base.addresses.networks import client_of, network_of
 from microos._base.security.keyring import format_key
 from microos.auth import _passwords as passwords
 from microos.auth._guesses import (

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._kernel.net.system import SystemNetwork
 from microos.router._selection import InstanceSelector
 from tests.unit.cli.commands import MAIN, Ended, microos

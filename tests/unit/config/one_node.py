@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import trio
 
-from microos._base.clock import SystemClock
 from microos._base.security.access import Authorizer
 from microos._base.security.keyring import Keyring
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Index, SessionId, Term
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.execution.handle import run_inline

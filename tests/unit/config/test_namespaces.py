@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from microos import LimitError, Settings, blocking
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._cli import completion, target
 from microos._node.admin.operations import operations
 from microos.config import Config

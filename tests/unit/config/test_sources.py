@@ -20,7 +20,7 @@ from msgspec.msgpack import decode
 
 import microos
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.config import _sources as sources
 from microos.config._config import Config
 from microos.config._layers import ConfigSource

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, Revision, SessionId, Term, Version, pack_position
 from microos.config._messages import (
     ConfigCommand,

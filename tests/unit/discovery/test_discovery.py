@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.discovery._discovery import HISTORY_RETENTION
 from microos.discovery._record import ServiceRecord
 from microos.gossip.members import MemberState

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.discovery._record import ServiceRecord, decode_record
 from microos.errors import LimitError, RemoteProtocolError
 from microos.gossip.members import MemberState

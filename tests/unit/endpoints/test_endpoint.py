@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos.errors import RejectedError
 from tests.unit.service.contract import Order, Receipt

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._node import backup
 from microos._node.internals import features_of
 from microos._peering.exports import Exports

@@ -14,7 +14,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import TypeVar
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip

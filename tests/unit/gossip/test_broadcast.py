@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.gossip.broadcast import BroadcastQueue, pack, retransmit_limit
 
 

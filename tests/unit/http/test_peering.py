@@ -15,7 +15,7 @@ import pytest
 from starlette.testclient import TestClient
 
 import microos.testing
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._peering.messages import (
     PART_MAX,
     PATH,

@@ -18,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import microos
 from microos import blocking, metrics
-from microos._base.extras import missing_extra
+from microos._base.python.extras import missing_extra
 from microos.http import create_app
 from tests.support.processes import Process, Processes, eventually, free_port
 from tests.support.servers.programs import program

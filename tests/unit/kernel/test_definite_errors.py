@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos.errors import NoQuorumError, UnavailableError, UncertainError
 from microos.service import Service

@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.span import Span, TraceQuery
 from microos._base.types import (
     Address,

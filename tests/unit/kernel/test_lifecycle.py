@@ -11,7 +11,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Address
 from microos._kernel.consensus.member.driver import RaftDriver
 from microos._kernel.consensus.member.group import MemberGroup

@@ -47,7 +47,7 @@ FILLS_SLOWLY = {
     # One number for each process that has sent a write, without which a duplicate could run twice.
     "CoordinatorDeduplicator._watermarks",
     # The handlers in progress, of which the long polls take a minute to level off.
-    "microos._base.task_pool.TaskPool._work",
+    "microos._base.concurrency.task_pool.TaskPool._work",
     # Events are kept for a day.
     "EventChunk._records",
 }

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from microos import Service, Settings, aio, blocking
-from microos._base import forks
+from microos._base.process import forks
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.threads import is_thread_abandoned
 from microos.errors import UncertainError

@@ -1,6 +1,6 @@
 """The ledger reuses decoded parts of a record, but never instead of what is actually stored."""
 
-from microos._base.codec import encode_in_order
+from microos._base.encoding.codec import encode_in_order
 from microos.metrics._ledger import LedgerTotals, _TotalsCodec
 from microos.metrics._reports import MetricSets, SeriesSet
 

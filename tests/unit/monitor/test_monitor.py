@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import LogRecord
 from microos._kernel.membership.health import STATE_HEALTH
 from microos._node.node import Node

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import microos
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.monitor._own_events import REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service

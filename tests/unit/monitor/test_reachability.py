@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.net.reachability import TcpResult
 from microos.discovery import Address, BootId, GossipMember, Incarnation, MemberState, NodeId
 from microos.monitor._network_rules import diagnose_paths

@@ -51,7 +51,7 @@ BOUNDED = {
     "TransitClock._peers": "PEERS_MAX",
     "TtlClock.offsets": "READINGS_MAX",
     "WriteShedder._shedder_of": "KINDS_MAX",
-    "microos._base.reading._unused_buffers": "one for each concurrent read",
+    "microos._kernel.net.reading._unused_buffers": "one for each concurrent read",
     "_RetentionBucket._retained_at": "TRACES_WAITING",
 }
 """The attributes that may remember, each with its bound. A limit that only fills isn't one."""

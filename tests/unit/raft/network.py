@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.raft.core import Raft
 from microos.raft.diagnostics import BecameLeader, RaftDiagnostic

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.bootstrap import (

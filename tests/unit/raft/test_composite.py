@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos.errors import RemoteProtocolError
 from microos.raft.composite import ApplyResult, CompositeStateMachine, StateMachineRestored

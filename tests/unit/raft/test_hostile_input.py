@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import LEAP, Index, NodeId, Term
 from microos.errors import RemoteProtocolError
 from microos.raft.core import Raft

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, Term
 from microos.raft.entry import EntryKind, RaftEntry, SnapshotMark
 from microos.raft.log import ENTRY_OVERHEAD, RaftLog, entry_size

@@ -4,8 +4,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from microos._base.overload.window import TransferWindow
 from microos._base.types import Index
-from microos._base.window import TransferWindow
 from microos.raft.progress import FollowerProgress, Inflights, ProgressState
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos.raft.entry import CommandStamp, LogCommand
 from microos.raft.sessions import (

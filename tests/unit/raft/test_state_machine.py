@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.errors import LimitError, RejectedError, RemoteProtocolError
 from microos.raft.entry import CommandStamp

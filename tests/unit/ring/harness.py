@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.types import Version
 from microos.ring.core import (
     LiveMembersChanged,

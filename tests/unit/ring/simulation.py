@@ -14,7 +14,7 @@ from math import inf
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import BootId, Incarnation, NodeId, Revision, Version
 from microos.errors import ConflictError, MicroosError, UnavailableError
 from microos.ring.core import (

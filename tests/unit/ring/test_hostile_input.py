@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import NodeId
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.ring.core import RingRequestFailed, RingResponseReceived, StoreCore

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.errors import OverloadedError, RejectedError, UncertainError
 from microos.ring.entry import CONDITIONAL, NO_VERSION, TOMBSTONE, expiry_of, value_of
 from microos.ring.get import HEDGE_DELAY

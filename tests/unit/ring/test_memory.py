@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import BootId, NodeId
 from microos.ring.core import LiveMembersChanged, RingChanged, RingResponseReceived, StoreCore
 from microos.ring.entry import name_of

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.errors import RemoteProtocolError
 from microos.ring.entry import HEADER_SIZE, VERSION_SIZE
 from microos.ring.messages import (

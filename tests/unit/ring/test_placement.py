@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos._base.types import BootId, NodeId, region_of
 from microos.ring.placement import (
     SEED,

@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from microos._base.hlc import COUNTER_BITS
+from microos._base.timing.hlc import COUNTER_BITS
 from microos._base.types import Version
 from microos.errors import LimitError, NoQuorumError, UncertainError
 from microos.kv._arguments import validate_version

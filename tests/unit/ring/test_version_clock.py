@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos._base.hlc import COUNTER_BITS
+from microos._base.timing.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
 from microos.ring.version_clock import STAMP_MAX, VersionClock
 

@@ -9,10 +9,10 @@ from typing import Any, cast
 import msgspec
 import trio
 
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.security.access import Authorizer
 from microos._base.telemetry.metric_registry import Registry
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._kernel.calls.outgoing import Outcome
 from microos._kernel.execution.scheduler import TrioScheduler

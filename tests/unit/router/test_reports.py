@@ -12,7 +12,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.membership.health import (
     STATE_HEALTH,
     HealthAdvert,

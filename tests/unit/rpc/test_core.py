@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.errors import (
     LimitError,
     OverloadedError,

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from microos import errors
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Address
 from microos.errors import (
     LimitError,

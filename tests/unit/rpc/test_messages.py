@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.errors import RemoteProtocolError
 from microos.rpc.messages import (
     FACT_BYTES,

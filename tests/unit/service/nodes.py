@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar, TypeVarTuple
 
-from microos._base.clock import SystemClock
 from microos._base.security.access import Authorizer
+from microos._base.timing.clock import SystemClock
 from microos._base.types import NodeId
 from microos._endpoints.remote import contract_of
 from microos._kernel.calls.incoming import IncomingCall

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from microos import Service, UnavailableError, current_node
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.discovery import NodeId
 from tests.support.simulator.scenario import Cluster, run_cluster
 

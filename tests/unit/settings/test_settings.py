@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 import microos.settings
-from microos._base.fields import describe_type
 from microos._base.limits import KEY_SIZE
+from microos._base.python.fields import describe_type
 from microos._base.security.keyring import format_key
 from microos.errors import SettingsError
 from microos.settings import (

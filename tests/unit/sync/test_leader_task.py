@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos.discovery._eligibility import Standing
 from microos.errors import LeaseLostError
 from microos.sync._leader_task import LeaderTask, LeaderTasks

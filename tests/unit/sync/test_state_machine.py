@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import FencingToken, Index, SessionId, Term, pack_position
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import CommandRejected, RoutineEntry

@@ -19,7 +19,8 @@ import pytest
 import microos
 import microos.aio
 from microos import RemoteError, Service, Settings, SettingsError, blocking, testing
-from microos._base import limits, platform
+from microos._base import limits
+from microos._base.process import platform
 from microos._kernel.execution.current_node import lazy_nodes
 from microos._kernel.net.local import WORKERS_DIRECTORY
 from tests.support.processes import Processes, eventually

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from microos import Event, Service
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.event._record import EventRecord
 from microos.task._commands import DelayEvent
 from tests.support.scenarios.tasks import mailer, on_machine, send

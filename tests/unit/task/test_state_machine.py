@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode, encode_in_order
+from microos._base.encoding.codec import Decoder, encode, encode_in_order
 from microos._kernel.consensus.retention import ClockReading
 from microos.discovery._eligibility import Standing
 from microos.event._record import EventRecord

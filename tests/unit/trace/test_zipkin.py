@@ -12,9 +12,9 @@ import pytest
 
 import microos
 from microos import blocking
-from microos._base.backoff import Backoff
 from microos._base.telemetry import background_sender
 from microos._base.telemetry.span import Span
+from microos._base.timing.backoff import Backoff
 from microos._kernel.execution.portal.proxy import handle_of
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import TraceSettings

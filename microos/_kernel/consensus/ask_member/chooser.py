@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._base.types import NodeId, RandomSource
 
 

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.ask_member.chooser import MemberChooser

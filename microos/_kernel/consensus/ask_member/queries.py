@@ -19,8 +19,8 @@ from functools import partial
 from math import inf
 from typing import Generic, TypeVar
 
-from microos._base.backoff import Backoff
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import IncomingCall

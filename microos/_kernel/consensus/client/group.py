@@ -24,7 +24,7 @@ needs. The state also counts as stale from the start of each stream until the fi
 Each stream begins with the member checking that the client's state is part of its own history. If
 it isn't, the client ends its sessions, abandons its requests and loads a snapshot.
 
-An observer behaves the same way until it is added to the group (`member/role.py`). It then fetches
+An observer behaves the same way until it is added to the group (`roles/member_role.py`). It then fetches
 a full snapshot from a member and initializes its own log from that snapshot.
 """
 
@@ -41,10 +41,9 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock, next_second
-from microos._base.codec import encode
-from microos._base.scopes import CancelScopes
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.codec import encode
+from microos._base.timing.clock import Clock, next_second
 from microos._base.types import Index, NodeId, Term
 from microos._kernel.calls.outgoing import CallerStreams, Outcome
 from microos._kernel.calls.streams import ItemReceiver
@@ -74,6 +73,7 @@ from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.consensus.sessions.driver import SessionManager
 from microos._kernel.consensus.sessions.session import abandoned_error
+from microos._kernel.execution.scopes import CancelScopes
 from microos._kernel.observability.statistics import QueueStatistics, RaftStatus
 from microos.errors import (
     MicroosError,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._kernel.observability.diagnostics import DiskFull, DiskWritable
 from microos.errors import StorageError
 

@@ -19,12 +19,12 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.clock import Clock
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import xxh3
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import xxh3
+from microos._base.overload.window import TransferWindow
+from microos._base.timing.clock import Clock
 from microos._base.types import NodeId, RandomSource
-from microos._base.window import TransferWindow
 from microos._kernel.net.wire import Channel
 from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.storage.disk import Disk

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import trio
 
-from microos._base.platform import release_free_memory
+from microos._base.process.platform import release_free_memory
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Index
 from microos._kernel.local.runtime import Runtime

@@ -17,7 +17,7 @@ from contextlib import suppress
 import msgspec
 import trio
 
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.types import Index, NodeId
 from microos._kernel.consensus.parts import GroupParts
 from microos.errors import MicroosError

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.types import INDEX_BITS, Index, NodeId
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import RaftEntry, SnapshotMark

@@ -32,8 +32,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import encode
-from microos._base.scopes import CancelScopes
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import IncomingCall
@@ -62,6 +61,7 @@ from microos._kernel.consensus.member.group import MemberGroup
 from microos._kernel.consensus.member.requests import PendingCommands
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.sessions.batch import BatchOutcome
+from microos._kernel.execution.scopes import CancelScopes
 from microos.errors import (
     MicroosError,
     OverloadedError,

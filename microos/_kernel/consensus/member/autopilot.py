@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 import trio
 
-from microos._base.clock import Clock
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
+from microos._base.timing.clock import Clock
 from microos._base.types import NodeId
 from microos._kernel.consensus.member.driver import RaftDriver
 from microos.raft.autopilot import (

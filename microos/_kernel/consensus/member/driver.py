@@ -34,9 +34,9 @@ from math import inf
 
 import trio
 
-from microos._base.alarm import Alarm
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.alarm import Alarm
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.snapshot_transfer import ReceivedSnapshot
 from microos._kernel.consensus.disk.storage import RaftStorage

@@ -14,7 +14,7 @@ from math import inf
 import trio
 
 from microos._base import limits
-from microos._base.clock import next_second
+from microos._base.timing.clock import next_second
 from microos._base.types import BootId, Index, NodeId, SessionId
 from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.consensus.disk.snapshot_transfer import SnapshotTransfers

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from microos._base import limits
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.storage import RaftStorage
 from microos._kernel.observability.statistics import QueueStatistics

@@ -16,8 +16,8 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
+from microos._base.timing.clock import Clock
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.disk.storage import RaftStorage
 from microos._kernel.consensus.sessions.batch import BatchOutcome, CommandBatch

@@ -56,10 +56,10 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.codec import Decoder, encode
-from microos._base.duration import DerivedTimeouts
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.duration import DerivedTimeouts
 from microos._base.types import BootId, NodeId, SessionId
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.calls.driver import CallDriver

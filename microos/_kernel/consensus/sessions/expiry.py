@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.local.runtime import Runtime

@@ -22,8 +22,8 @@ from math import inf
 import msgspec
 
 from microos._base import limits
-from microos._base.alarm import TimerAlarm
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.alarm import TimerAlarm
 from microos._kernel.calls.data_path import node_stopped_error
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.sessions.batch import BatchOutcome, CommandBatch

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Literal
 
-from microos._base import limits, shared_state
+from microos._base import limits
+from microos._base.concurrency import shared_state
 from microos._base.types import SessionId
 from microos.errors import NoQuorumError
 

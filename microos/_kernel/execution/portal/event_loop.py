@@ -24,8 +24,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from microos._base import forks
-from microos._base.exceptions import release_all, release_frames
+from microos._base.failures.exceptions import release_all, release_frames
+from microos._base.process import forks
 from microos._kernel.execution.handle import Handle, current_front_end, runs_in_caller
 from microos._kernel.execution.portal.activity import current_activity
 from microos._kernel.execution.portal.executor_jobs import ExecutorJobs

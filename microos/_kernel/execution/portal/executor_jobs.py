@@ -17,7 +17,7 @@ from inspect import getclosurevars, isfunction
 from types import coroutine
 from typing import Any, TypeVar
 
-from microos._base.internals import read_internal, warn_of_change
+from microos._base.python.internals import read_internal, warn_of_change
 from microos._kernel.execution.portal.activity import Activity, current_activity
 
 T = TypeVar("T")

@@ -12,8 +12,8 @@ from typing import Any
 
 import trio
 
-from microos._base.clock import next_second
-from microos._base.platform import MONOTONIC_CLOCK, missing_selector
+from microos._base.process.platform import MONOTONIC_CLOCK, missing_selector
+from microos._base.timing.clock import next_second
 from microos._kernel.execution.portal.activity import Activity
 from microos._kernel.execution.portal.proxy import OnEntered, run_block
 from microos.errors import SettingsError

@@ -24,9 +24,10 @@ from weakref import finalize
 
 import trio
 
-from microos._base import forks, limits
-from microos._base.callbacks import in_context
-from microos._base.task_pool import TaskPool
+from microos._base import limits
+from microos._base.concurrency.callbacks import in_context
+from microos._base.concurrency.task_pool import TaskPool
+from microos._base.process import forks
 from microos._kernel.execution.handle import context_for_node
 from microos._kernel.execution.portal.activity import drop_foreign_activity
 from microos.errors import MicroosError, NoQuorumError, UncertainError

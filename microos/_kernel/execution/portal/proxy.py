@@ -22,8 +22,8 @@ from typing import Any, Protocol
 
 import trio
 
-from microos._base import forks
-from microos._base.exceptions import release_frames, report_incomplete_shutdown
+from microos._base.failures.exceptions import release_frames, report_incomplete_shutdown
+from microos._base.process import forks
 from microos._kernel.execution.handle import (
     Handle,
     current_front_end,

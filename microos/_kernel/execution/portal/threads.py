@@ -22,9 +22,11 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 import trio
 
-from microos._base import forks, limits, shared_state
-from microos._base.callbacks import do_nothing
-from microos._base.exceptions import mark_as_request_error, release_all, release_frames
+from microos._base import limits
+from microos._base.concurrency import shared_state
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.failures.exceptions import mark_as_request_error, release_all, release_frames
+from microos._base.process import forks
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.handle import (
     Handle,

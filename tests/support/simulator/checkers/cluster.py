@@ -16,7 +16,7 @@ from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.log_record import LogRecord
 from microos._kernel.observability.diagnostics import ClusterEstablished
 from microos.gossip.diagnostics import MemberDied

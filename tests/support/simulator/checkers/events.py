@@ -22,7 +22,7 @@ from typing import Protocol
 
 import msgspec
 
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos.event._groups import state_machine as group_state_machine
 from microos.event._groups.assignment import ConsumerId
 from microos.event._groups.commands import Command as GroupCommand

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import Index, Revision, Version
 from microos.config import _messages as config
 from microos.config._state_machine import NUMBER as CONFIG

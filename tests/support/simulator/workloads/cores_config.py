@@ -18,7 +18,7 @@ from math import inf
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import BootId, FencingToken, Index, NodeId, SessionId, Term
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos.config import _state_machine as config

@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import count
 from math import inf
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos.errors import UncertainError
 from microos.event._groups import state_machine as group_state_machine

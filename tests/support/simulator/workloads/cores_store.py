@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import NodeId, Version
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome

@@ -21,7 +21,7 @@ from itertools import cycle
 
 import trio
 
-from microos._base.duration import DerivedTimeouts
+from microos._base.timing.duration import DerivedTimeouts
 from microos._kernel.consensus.client.group import FRESHNESS_INTERVAL
 from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE
 from microos._node.node import Node

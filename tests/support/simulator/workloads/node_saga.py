@@ -11,7 +11,7 @@ from itertools import count
 
 import trio
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._endpoints.remote import remote
 from microos._node.node import Node
 from microos.errors import MicroosError, RejectedError

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from microos._base.backoff import Backoff
 from microos._base.telemetry import background_sender
 from microos._base.telemetry.background_sender import BackgroundSender, flush
+from microos._base.timing.backoff import Backoff
 
 
 def test_a_full_queue_drops_and_counts_new_items_except_urgent_ones() -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from microos import Event, Service, aio
 from microos._base import limits
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._kernel.execution.asyncio_batches import AsyncioBatchRunner
 from microos._kernel.execution.batches import BatchJob
 from microos._kernel.execution.portal.portal import REJECTED, interruption_error

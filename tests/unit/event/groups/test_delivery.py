@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
 from microos.event._groups.delivery import (
     IDLE_COMMIT_PERIOD,

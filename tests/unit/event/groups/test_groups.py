@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.event._groups.commands import (
     Command,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos._node.internals import features_of
 from microos.errors import LimitError, NoQuorumError

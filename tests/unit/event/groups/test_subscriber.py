@@ -12,7 +12,7 @@ import trio
 import microos
 from microos import Event, Service, Settings
 from microos._base import limits
-from microos._base.backoff import Backoff
+from microos._base.timing.backoff import Backoff
 from microos._kernel.execution.portal.activity import Activity, current_activity
 from microos.errors import UnavailableError
 from microos.event._events import Events

@@ -29,7 +29,6 @@ from confluent_kafka.admin import AdminClient
 
 import microos
 from microos import Event, Service, Settings, blocking
-from microos._base.kafka_url import parse_url
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._node.node import Node
 from microos.errors import (
@@ -46,6 +45,7 @@ from microos.event._kafka.cluster import KafkaCluster, KafkaError, KafkaExceptio
 from microos.event._kafka.consumer import _Poller
 from microos.event._kafka.progress import METADATA_MAX, from_commit, to_commit
 from microos.event._kafka.records import STRUCTURED
+from microos.settings._kafka_url import parse_url
 from tests.support.processes import eventually, suspend
 from tests.support.servers.kafka import KafkaServer
 from tests.unit.event.backends import opened, until

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.event._kafka import reader
 from microos.event._kafka.cluster import Partition
 from microos.event._kafka.records import base_position

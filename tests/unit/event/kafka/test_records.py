@@ -8,7 +8,7 @@ from typing import Any
 from confluent_kafka import Message
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.event._kafka.records import from_kafka, to_kafka
 from microos.event._record import EventRecord, decode_record
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.event._log.state_machine import Command, EventStateMachine, PublishEvents, Result
 from microos.event._record import EventRecord

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from trio.testing import MockClock
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos.errors import (
     MicroosError,
     NoQuorumError,

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from microos._base import limits
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import pack_position
 from microos._kernel.consensus.retention import ClockReading
 from microos.event._log.ids import BLOCK_DURATION, WINDOW, IdWindow, IdWindowSnapshot

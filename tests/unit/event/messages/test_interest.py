@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos.discovery import Subscription
 from microos.errors import LimitError
 from microos.event._messages.interest import (

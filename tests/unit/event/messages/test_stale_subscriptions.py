@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]

@@ -12,7 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from microos._base import limits
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._base.types import BootId, NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.incoming import IncomingCall

@@ -11,8 +11,8 @@ import trio.testing
 from trio.testing import MockClock
 
 from microos._base import limits
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
+from microos._base.timing.clock import SystemClock
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos.errors import MicroosError, RemoteError, UncertainError

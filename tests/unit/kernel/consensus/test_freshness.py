@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import cast
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._kernel.consensus.freshness import Freshness
 
 

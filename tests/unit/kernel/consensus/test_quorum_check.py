@@ -9,9 +9,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos._base.callbacks import do_nothing
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.codec import encode
+from microos._base.timing.clock import SystemClock
 from microos._base.types import NodeId
 from microos._kernel.consensus.quorum_check import QuorumCheck, QuorumPong
 from microos.errors import NoQuorumError, UnavailableError

@@ -19,7 +19,7 @@ import trio
 
 import microos
 from microos import aio, blocking
-from microos._base.task_pool import IDLE_MAX
+from microos._base.concurrency.task_pool import IDLE_MAX
 from microos._base.telemetry.log_record import LogRecord
 from microos._kernel.calls.streams import TIME_SLICE
 from microos._kernel.execution.portal import threads

@@ -13,7 +13,9 @@ import pytest
 
 import microos
 from microos import aio, blocking, testing
-from microos._base import forks, limits, shared_state
+from microos._base import limits
+from microos._base.concurrency import shared_state
+from microos._base.process import forks
 from microos._base.types import Address
 from microos._kernel.execution.portal import threads
 from microos._kernel.net.system import SystemNetwork

@@ -7,7 +7,7 @@ from functools import partial
 import trio
 import trio.testing
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._kernel.execution.scheduler import TrioScheduler
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._kernel.execution.scheduler import Scheduler
 from microos._kernel.execution.thread_paths import ThreadPaths
 from microos.errors import UnavailableError

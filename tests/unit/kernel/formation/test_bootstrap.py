@@ -8,8 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from microos._base.clock import SystemClock
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Address, NodeId
 from microos._kernel.formation.bootstrap import FILE, INBOX, Bootstrapper
 from microos._kernel.local.runtime import Runtime

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from microos import Node, Service
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.discovery import Address
 from tests.support.simulator.scenario import Cluster, run_cluster
 

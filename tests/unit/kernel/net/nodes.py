@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from microos._base.clock import SystemClock
-from microos._base.hashing import label_hash
+from microos._base.encoding.hashing import label_hash
 from microos._base.security.keyring import Keyring
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Address, BootId, NodeId
 from microos._kernel.net.diagnostics import ForeignTraffic, LinkDiagnostic, LinkLost, LinkUp
 from microos._kernel.net.handshake import Hello

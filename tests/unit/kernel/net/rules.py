@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos.testing._sim.memory_network import SECOND
 
 

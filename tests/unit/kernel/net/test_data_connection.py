@@ -9,8 +9,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos._base.callbacks import do_nothing
-from microos._base.clock import SystemClock
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.clock import SystemClock
 from microos._kernel.execution.scheduler import Scheduler, TrioScheduler
 from microos._kernel.net.data_connection import DataConnection
 from microos._kernel.net.handshake import (

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos._base.hlc import COUNTER_BITS
+from microos._base.timing.hlc import COUNTER_BITS
 from microos._kernel.net.data_connection import CHECK_INTERVAL, IDLE_AFTER
 from microos.errors import UncertainError
 from microos.service import Service

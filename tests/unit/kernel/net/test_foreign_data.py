@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from trio.testing import MockClock
 
 from microos._base import limits
-from microos._base.codec import encode
-from microos._base.hashing import label_hash
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._kernel.net import wire
 from microos._kernel.net.diagnostics import DuplicateNodeId

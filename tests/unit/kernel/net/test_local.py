@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 import trio
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._kernel.net import local
 from microos._kernel.net.local import NAME, LocalSocket, nearby_sockets, socket_in, sockets
 from microos._kernel.net.system import SystemListener, SystemNetwork

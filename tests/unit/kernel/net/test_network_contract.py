@@ -13,8 +13,8 @@ import trio
 import trio.testing
 
 from microos._base import limits
-from microos._base.clock import SystemClock
 from microos._base.security.keyring import Keyring
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Address
 from microos._kernel.net.network import ByteStream, Network, StreamListener, TlsSession
 from microos._kernel.net.shared_loopback import SharedLoopback

@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos._base.hashing import label_hash
+from microos._base.encoding.hashing import label_hash
 from microos._base.types import Address, BootId, NodeId
 from microos._kernel.net import wire
 from microos._kernel.net.diagnostics import LinkLost, LinkUp

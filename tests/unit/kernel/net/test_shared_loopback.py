@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._base.types import Address
 from microos._kernel.net.network import LOCAL
 from microos._kernel.net.shared_loopback import PORTS_DIRECTORY, SharedLoopback

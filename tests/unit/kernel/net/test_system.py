@@ -169,7 +169,7 @@ async def test_resolving_an_unknown_name_raises_os_error() -> None:
 
 
 def test_a_read_allocates_no_more_than_has_arrived() -> None:
-    """A large block that is shrunk to fit leaves a hole in the heap (`_base/reading.py`)."""
+    """A large block that is shrunk to fit leaves a hole in the heap (`_kernel/net/reading.py`)."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         stream = SystemStream(ours, Address("127.0.0.1", 1))

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from microos._base.clock import SystemClock
-from microos._base.hashing import label_hash
+from microos._base.encoding.hashing import label_hash
 from microos._base.security.keyring import Keyring
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Address, BootId, NodeId
 from microos._kernel.net import certificates, wire
 from microos._kernel.net.diagnostics import FOREIGN_INTERVAL

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from trio.testing import MockClock
 
 from microos._base import limits
-from microos._base.clock import SystemClock
-from microos._base.platform import private_file
+from microos._base.process.platform import private_file
 from microos._base.security.keyring import DecryptionError, Keyring
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Address
 from microos._kernel.net import certificates
 from microos._kernel.net.network import ByteStream

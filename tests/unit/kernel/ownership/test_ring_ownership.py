@@ -9,8 +9,8 @@ import pytest
 import trio
 import trio.testing
 
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
+from microos._base.timing.clock import SystemClock
 from microos._base.types import BootId, Incarnation, Index, NodeId, SessionId, Term, pack_position
 from microos._kernel.ownership.state_machine import (
     OwnershipProposer,

@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.storage.files import (
     FORMAT,
     READABLE_FORMATS,

@@ -16,7 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos._base import limits, platform
+from microos._base import limits
+from microos._base.process import platform
 from microos._kernel.storage.lmdb_tables import DIGEST, LmdbTables
 
 NAME = f"keys-{1:016x}-{1:016x}"

@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 from microos import Settings, blocking
-from microos._base.platform import boot_id
+from microos._base.process.platform import boot_id
 from microos._kernel.storage.system import SystemDisk
 from microos.errors import StorageError
 
@@ -64,7 +64,7 @@ async def test_a_directory_proves_that_its_last_process_exited_unless_it_was_cop
     shutil.copytree(tmp_path / "data", tmp_path / "copy")
     assert not await predecessor_ended("copy")
 
-    monkeypatch.setattr("microos._base.platform.boot_id", lambda: "another boot id")
+    monkeypatch.setattr("microos._base.process.platform.boot_id", lambda: "another boot id")
     assert not await predecessor_ended()
     assert await predecessor_ended()
 

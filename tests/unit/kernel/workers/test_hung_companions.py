@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._kernel.workers.registry import WorkerRegistration
 from microos._node.startup import companion
 

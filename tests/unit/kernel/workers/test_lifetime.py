@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from microos import Settings
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._kernel.workers.lifetime import CompanionLifetime
 from microos._kernel.workers.registry import Registrations, WorkerRegistration
 

@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from microos._base import limits
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.writes.combiner import APPLY_MAX, CONFLICT_BACKOFF, GRACE, UpdateCombiner
 from microos.errors import (

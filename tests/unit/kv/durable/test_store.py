@@ -12,7 +12,7 @@ import trio
 import microos
 from microos import ConflictError, LimitError, RejectedError, Settings
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos.kv._bucket import Bucket
 from microos.kv._durable.state_machine import (

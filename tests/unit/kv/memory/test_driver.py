@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos.errors import ConflictError, MicroosError, NoQuorumError
 from microos.kv._memory.driver import StoreDriver
 from microos.ring.entry import name_of, version_of, visible_version_of

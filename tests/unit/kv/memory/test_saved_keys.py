@@ -251,7 +251,7 @@ def test_a_full_container_never_holds_two_files_in_memory(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(SimulatedTable, "write", write_alone)
     monkeypatch.setattr(SimulatedTables, "is_in_memory", lambda tables: True)
-    monkeypatch.setattr("microos._base.platform.spare_memory", lambda: 0)
+    monkeypatch.setattr("microos._base.process.platform.spare_memory", lambda: 0)
     cluster.run(scenario)
 
 

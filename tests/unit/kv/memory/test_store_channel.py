@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import BootId, NodeId
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.execution.scheduler import TrioScheduler

@@ -14,12 +14,12 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
-from microos._base.hashing import label_hash
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import label_hash
 from microos._base.security.access import Authorizer
 from microos._base.security.keyring import Keyring
 from microos._base.security.user_credential import UserCredential
+from microos._base.timing.clock import SystemClock
 from microos._base.types import (
     Address,
     BootId,

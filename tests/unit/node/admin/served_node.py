@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 import trio
 
 from microos._base import limits
-from microos._base.clock import SystemClock
-from microos._base.hashing import label_hash
+from microos._base.encoding.hashing import label_hash
+from microos._base.timing.clock import SystemClock
 from microos._kernel.net import wire
 from microos._kernel.net.network import ByteStream
 from microos._kernel.net.system import SystemNetwork

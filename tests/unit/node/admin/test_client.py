@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.net import wire
 from microos._kernel.net.wire import Channel
 from microos._node.admin import client as client_module

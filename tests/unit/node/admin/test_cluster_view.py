@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._node.admin import cluster_view
 from microos.metrics._traffic import NodeTraffic
 

@@ -7,7 +7,6 @@ from typing import Any, cast
 import pytest
 import trio
 
-from microos._base.clock import SystemClock
 from microos._base.security.access import (
     ADMIN,
     PLATFORM_SCOPES,
@@ -19,6 +18,7 @@ from microos._base.security.access import (
     on_behalf_of,
 )
 from microos._base.security.policy import Rule
+from microos._base.timing.clock import SystemClock
 from microos._node.admin.operations import operations
 from microos._node.admin.registry import AdminCaller
 from microos.errors import NoQuorumError, UnauthorizedError

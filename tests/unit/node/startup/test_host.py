@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import microos
-from microos._base import platform
+from microos._base.process import platform
 from microos._node.startup import host
 from tests.support.log_events import is_logged
 

@@ -8,7 +8,7 @@ from math import inf
 import pytest
 import trio
 
-from microos._base.clock import Clock
+from microos._base.timing.clock import Clock
 from microos._base.types import Address
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.gate import Gate

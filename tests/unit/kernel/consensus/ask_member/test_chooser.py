@@ -5,7 +5,7 @@ from random import Random
 import trio
 from trio.testing import MockClock
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._base.types import NodeId
 from microos._kernel.consensus.ask_member.chooser import MemberChooser
 

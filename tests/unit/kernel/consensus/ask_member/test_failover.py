@@ -9,8 +9,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos._base.backoff import Backoff
-from microos._base.clock import SystemClock
+from microos._base.timing.backoff import Backoff
+from microos._base.timing.clock import SystemClock
 from microos._base.types import NodeId
 from microos._kernel.consensus.ask_member.failover import (
     BEST_EFFORT_MEMBERS,
@@ -38,7 +38,7 @@ class Members:
         self.clock = SystemClock()
         self._errors = list(errors)
         followed = FOLLOWED if FOLLOWED in members else None
-        parts: dict[str, Any] = dict(
+        parts: Any = SimpleNamespace(
             local=SimpleNamespace(
                 node_id="", runtime=SimpleNamespace(clock=self.clock, random=Random)
             ),
@@ -46,7 +46,7 @@ class Members:
             members=SimpleNamespace(with_log=lambda: members, patience=SimpleNamespace(factor=1.0)),
             calls=SimpleNamespace(attempt=self._call),
         )
-        self.any_member = AnyMember(**parts, explain=lambda: "")
+        self.any_member = AnyMember(**vars(parts), explain=lambda: "")
 
     async def attempt(self, member: NodeId, until: float) -> NodeId:
         self.asked.append(member)

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, MagicMock
 import trio
 from trio.testing import MockClock
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Index, NodeId
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.feed.protocol import FeedHistoryReplaced

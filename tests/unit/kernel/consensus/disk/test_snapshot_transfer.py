@@ -10,9 +10,9 @@ import trio
 import trio.testing
 
 from microos._base import limits
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import xxh3
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Index, NodeId, Term
 from microos._kernel.consensus.disk.snapshot_transfer import (
     WINDOW_MAX,

@@ -7,7 +7,7 @@ from functools import partial
 import msgspec
 import pytest
 
-from microos._base.codec import encode_in_order, encode_in_parts
+from microos._base.encoding.codec import encode_in_order, encode_in_parts
 from microos._kernel.storage import files as storage_files
 from microos._kernel.storage.files import load_identity
 from microos._kernel.storage.memory import MemoryDisk

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos._kernel.consensus.feed.protocol import IS_REPLACED, FeedRequest
 from microos._kernel.consensus.feed.streamer import StateStreamer

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._base.types import NodeId
 from microos._kernel.consensus.member.autopilot import AutopilotDriver
 from microos._kernel.consensus.member.driver import RaftDriver

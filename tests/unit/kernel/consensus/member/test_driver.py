@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 import trio
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import NodeId
 from microos._kernel.consensus.member.driver import RaftDriver
 from microos._kernel.consensus.member.group import MemberGroup

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.types import NodeId, SessionId, Term
 from microos.errors import RejectedError, RemoteProtocolError
 from microos.raft.composite import SYSTEM

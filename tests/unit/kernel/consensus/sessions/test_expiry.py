@@ -11,7 +11,7 @@ from typing import Any
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos._base.types import BootId, NodeId, SessionId, Term
 from microos._kernel.consensus.sessions.driver import SessionManager
 from microos._kernel.consensus.sessions.expiry import (

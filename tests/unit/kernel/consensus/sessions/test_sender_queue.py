@@ -13,8 +13,8 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.clock import SystemClock
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.clock import SystemClock
 from microos._base.types import SessionId
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.consensus.sessions.sender import IN_FLIGHT_MAX, CommandSender

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base import limits
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
+from microos._base.timing.clock import SystemClock
 from microos._base.types import BootId, NodeId, SessionId
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.consensus.sessions.driver import SessionManager

@@ -1,0 +1,1 @@
+"""URLs and IP addresses: hiding credentials, building requests and grouping clients."""

@@ -1,0 +1,1 @@
+"""Callbacks, pooled tasks, and the lock for state that threads share."""

@@ -1,0 +1,1 @@
+"""Bytes and JSON for the platform's own messages: the protocol codec and stable hashes."""

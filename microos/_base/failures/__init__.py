@@ -1,0 +1,1 @@
+"""Classifies, names and unwraps exceptions, including those of external engines."""

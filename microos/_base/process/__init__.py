@@ -1,0 +1,1 @@
+"""This process and its operating system: the differences between platforms, and forks."""

@@ -1,0 +1,1 @@
+"""Helpers for Python itself: lazy exports, extras, signatures, fields and internals."""

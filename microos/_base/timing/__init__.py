@@ -1,0 +1,1 @@
+"""Clocks, durations, timers and backoff."""

@@ -1,0 +1,1 @@
+"""What a node reports: its diagnostic events, statistics, denials and engines' health."""

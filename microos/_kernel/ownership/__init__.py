@@ -1,0 +1,1 @@
+"""Decides which members own which slots of the ring, through the Raft log."""

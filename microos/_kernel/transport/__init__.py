@@ -1,0 +1,1 @@
+"""Connects the links to the protocols that use them, and reaches nodes behind NAT."""

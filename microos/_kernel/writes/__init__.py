@@ -1,0 +1,1 @@
+"""Admits the application's writes, and combines concurrent updates of a key."""
