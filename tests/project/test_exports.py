@@ -332,7 +332,9 @@ def test_import_microos_loads_few_modules() -> None:
     assert {name for name in own if not name.startswith("microos.settings.")} == {
         "microos.errors",
         "microos._base",
+        "microos._base.timing",
         "microos._base.timing.duration",
+        "microos._base.python",
         "microos._base.python.exports",
         "microos._base.python.fields",
         "microos._base.limits",

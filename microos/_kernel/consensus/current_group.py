@@ -1,7 +1,7 @@
 """The Raft group that a node currently belongs to.
 
-`role.py` replaces the group as the node's role changes. `log.py` sends requests through it, and
-`readiness.py` explains why they can't be served yet.
+`roles/` replaces the group as the node's role changes. `log.py` sends requests through it, and
+`formation/readiness.py` explains why they can't be served yet.
 """
 
 from __future__ import annotations

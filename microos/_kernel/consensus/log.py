@@ -1,6 +1,6 @@
 """The interface through which features access the Raft log, regardless of this node's role.
 
-The underlying group object changes over time (`role.py`). It is None until the node joins a
+The underlying group object changes over time (`roles/`). It is None until the node joins a
 cluster. After that, the object is a `MemberGroup` if the node stores a log replica, and a
 `ClientGroup` otherwise.
 """

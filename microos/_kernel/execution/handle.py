@@ -60,7 +60,7 @@ class HandlerDeadline:
         self.inherited_flags = 0
         """The flags of the handler's call that its own calls get too (`INHERITED`)."""
         self.waits_until = -inf
-        """Until when the handler waits if its calls and writes are shed (`backpressure.py`).
+        """Until when the handler waits if its work is shed (`writes/backpressure.py`).
 
         Only tasks and event handlers do, and only until they return. This differs from `deadline`
         for a `def` task, whose calls must keep working after its timeout.

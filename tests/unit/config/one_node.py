@@ -13,6 +13,7 @@ from microos._base.security.access import Authorizer
 from microos._base.security.keyring import Keyring
 from microos._base.timing.clock import SystemClock
 from microos._base.types import Index, SessionId, Term
+from microos._kernel.calls.broadcast import Broadcaster
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.scheduler import TrioScheduler
@@ -57,6 +58,8 @@ class OneNode:
         self.members = self.calls = self.telemetry = self.tasks = self
         self.state_machines = self.log = self.shutdown = self
         self.reencryption = SimpleNamespace(register=lambda task: None)
+        part: Any = self
+        self.broadcaster = Broadcaster(self.runtime.clock, part, part, self.access, unused)
         kernel = cast(Kernel, self)
         resolver = ConfigResolver(kernel, "a", ())
         values = DeclaredValues(kernel, resolver, run_inline)

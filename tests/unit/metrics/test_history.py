@@ -72,11 +72,13 @@ class Recorded:
             )
             for kind in KINDS
         }
+        calls = SimpleNamespace(serve=lambda name, handler, **options: None)
         kernel = SimpleNamespace(
             runtime=SimpleNamespace(clock=self.clock, counters=Counter()),
             telemetry=SimpleNamespace(metrics=registry),
             settings=SimpleNamespace(client=True),
-            calls=SimpleNamespace(serve=lambda name, handler, **options: None),
+            calls=calls,
+            broadcaster=SimpleNamespace(calls=calls),
             tasks=SimpleNamespace(on_start=lambda task: None),
             shutdown=SimpleNamespace(on_leave=lambda task: None),
         )
