@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +14,6 @@ from tests.simulation.sim.echo import EchoSimulation
 
 ROOT = Path(__file__).parents[3]
 
-# Not `-m`: it would change the module name to `__main__` in the task names of the trace.
 SCRIPT = (
     "import sys; from tests.simulation.sim.echo import EchoSimulation; "
     "print(EchoSimulation(int(sys.argv[1])).run())"
@@ -38,6 +38,29 @@ def test_trace_hash_does_not_depend_on_the_hash_seed(seed: int) -> None:
 
     assert hash_in_fresh_process(seed, "1") == here
     assert hash_in_fresh_process(seed, "2") == here
+
+
+@pytest.mark.slow
+def test_trace_hash_does_not_depend_on_paths_line_numbers_or_function_names(
+    seed: int, tmp_path: Path
+) -> None:
+    renames = 0
+    for folder in ("microos", "tests/support", "tests/simulation/sim"):
+        for path in (ROOT / folder).rglob("*.py"):
+            # One of these functions is in the traceback of a failed task, and the other is a task.
+            code, count = re.subn(r"\b(_take_steps|log_waiting)\b", r"\1_2", path.read_text())
+            renames += count
+            copy = tmp_path / path.relative_to(ROOT)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_text("\n" * 100 + code)
+
+    def trace_hash(directory: Path) -> str:
+        options = ["--seed", str(seed), "--nodes", "3", "--seconds", "10", "--trace-hash"]
+        command = [sys.executable, "-m", "tests.simulation.sim", *options]
+        return subprocess.check_output(command, cwd=directory, text=True)
+
+    assert renames
+    assert trace_hash(tmp_path) == trace_hash(ROOT)
 
 
 @pytest.mark.slow

@@ -7,7 +7,11 @@ reproduces the run after the code that draws the values has changed.
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from traceback import format_exception_only
+from unittest.mock import patch
 
 import msgspec
 
@@ -75,7 +79,8 @@ def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
     original = msgspec.convert(msgspec.to_builtins(config), Config)
     sim = RUNS[config.layer](config, plan)
     sim.columns.printed = printed
-    sim.run()
+    with _without_stack_frames():
+        sim.run()
     verdict = Verdict(
         seed=config.seed,
         failure=sim.sim.failure,
@@ -87,6 +92,27 @@ def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
     if verdict.failure is not None:
         verdict.file = str(_write(original, sim, verdict))
     return verdict
+
+
+@contextmanager
+def _without_stack_frames() -> Iterator[None]:
+    """Reduce the tracebacks that nodes send to each other to the exception's type and message.
+
+    A frame has a path, a line number and a function's name, and the length of a message decides
+    when it arrives. With frames, a seed that failed in one checkout would take another course in
+    the next, and so would any seed after a file had been moved.
+    """
+
+    def describe(endpoint: object, error: BaseException) -> str:
+        return "".join(format_exception_only(error))
+
+    with (
+        patch("microos._endpoints.endpoint.Endpoint.format_traceback", describe),
+        patch("microos._base.telemetry.tracebacks._format_stack", lambda frames, length: ""),
+        patch("microos.service._lifespans.format_exception", format_exception_only),
+        patch("microos.sync._leader_task.format_exception", format_exception_only),
+    ):
+        yield
 
 
 def run_seed(seed: int, nodes: int, seconds: int, layer: str, *, printed: bool = False) -> Verdict:
