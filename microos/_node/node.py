@@ -20,7 +20,7 @@ import trio
 
 import microos.event
 from microos._base import limits
-from microos._base.arguments import require_seconds
+from microos._base.python.arguments import require_seconds
 from microos._base.security.access import ADMIN
 from microos._base.values import UNTYPED
 from microos._base.values.literals import encode_literal
@@ -44,7 +44,7 @@ from microos._kernel.execution.portal.front_ends import (
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.execution.portal.threads import BlockingFrontEnd
 from microos._kernel.kernel import Kernel
-from microos._kernel.statistics import NodeStatistics, QueueStatistics
+from microos._kernel.observability.statistics import NodeStatistics, QueueStatistics
 from microos._node.features import build_features
 from microos.auth._auth import Auth
 from microos.config._config import Config

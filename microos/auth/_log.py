@@ -6,7 +6,7 @@ from math import inf
 
 import trio
 
-from microos._base.arguments import require_seconds
+from microos._base.python.arguments import require_seconds
 from microos._base.security.access import AuditContext
 from microos._kernel.consensus.retention import RetentionTimer
 from microos._kernel.kernel import Kernel
@@ -41,7 +41,7 @@ class AuthLog:
         """Whether the last attempt to catch up succeeded."""
         self.retention: RetentionTimer | None = None
         if not kernel.settings.client:
-            self.retention = RetentionTimer(kernel, self.state_machine, ExpireCredentials)
+            self.retention = kernel.add_retention_timer(self.state_machine, ExpireCredentials)
 
     def audit_context(self, by: str = "") -> AuditContext:
         """Return the audit context for a command that is submitted now.

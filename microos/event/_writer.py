@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_str
-from microos._base.codec import DECODE_ERRORS, encode
+from microos._base.encoding.codec import DECODE_ERRORS, encode
+from microos._base.python.arguments import require_str
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span import EVENT_ID
@@ -20,7 +20,7 @@ from microos._base.values import UNTYPED, Codec
 from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import context_for_node, current_front_end, in_caller, in_node
 from microos._kernel.kernel import Kernel
-from microos._kernel.large_writes import Turn
+from microos._kernel.writes.large_writes import Turn
 from microos.errors import (
     LimitError,
     MicroosError,

@@ -27,10 +27,10 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds
-from microos._base.clock import Clock
-from microos._base.codec import type_name
+from microos._base.encoding.codec import type_name
+from microos._base.python.arguments import require_seconds
 from microos._base.security.access import RESERVED_PREFIXES, Authorizer
+from microos._base.timing.clock import Clock
 from microos._base.types import Version
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._kernel.execution.handle import (
@@ -42,7 +42,7 @@ from microos._kernel.execution.handle import (
     in_node,
     run_inline,
 )
-from microos._kernel.large_writes import Turn, WriteQueue
+from microos._kernel.writes.large_writes import Turn, WriteQueue
 from microos.errors import LimitError, MicroosError, RejectedError
 from microos.kv._arguments import (
     condition_of,

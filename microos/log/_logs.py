@@ -7,7 +7,7 @@ from math import inf
 
 import msgspec
 
-from microos._base.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._kernel.calls.broadcast import ClusterQuery
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.execution.handle import Handle
@@ -57,7 +57,12 @@ class Logs(Handle):
         self._levels = levels
         self._discovery = discovery
         self._query = ClusterQuery[list[LogLine]](
-            kernel, LOGS, self._handle_request, list[LogLine], "logs", "microos:log:read"
+            kernel.broadcaster,
+            LOGS,
+            self._handle_request,
+            list[LogLine],
+            "logs",
+            "microos:log:read",
         )
 
     async def read(

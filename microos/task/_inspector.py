@@ -18,7 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos.discovery._discovery import Discovery
@@ -157,7 +157,7 @@ class TaskInspector:
         self._locks = locks
         self._discovery = discovery
         self._queries = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.task.inspect",
             _decode_question,
             _decode_reading,

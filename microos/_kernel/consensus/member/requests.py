@@ -16,13 +16,13 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
+from microos._base.timing.clock import Clock
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.disk.storage import RaftStorage
 from microos._kernel.consensus.sessions.batch import BatchOutcome, CommandBatch
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import (
     LimitError,
     MicroosError,
