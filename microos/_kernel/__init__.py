@@ -12,9 +12,10 @@ that it uses, and its constructor shows all that it can reach.
     shutdown/        draining, and handing over votes, leases and data
     ownership/       which members own which slots of the ring
     ──────────────────────────────────────────────────────────────────────────────────────────
+    writes/          admitting, batching and combining writes
+    ──────────────────────────────────────────────────────────────────────────────────────────
     consensus/       the driver of `raft/`, sessions, and how nodes without a log follow it
     ──────────────────────────────────────────────────────────────────────────────────────────
-    writes/          admitting and combining the application's writes
     transport/       connects the links to gossip, calls and Raft; NAT traversal
     ──────────────────────────────────────────────────────────────────────────────────────────
     calls/           the driver of `rpc/`; who may call an internal endpoint

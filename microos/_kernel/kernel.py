@@ -65,8 +65,8 @@ from microos._kernel.roles.raft_role import RaftRole
 from microos._kernel.shutdown.sequence import ShutdownSequence
 from microos._kernel.transport.node_transport import NodeTransport
 from microos._kernel.writes.backpressure import Backpressure
-from microos._kernel.writes.large_writes import WriteQueue
-from microos._kernel.writes.write_shedding import LOG_BASELINE_MAX
+from microos._kernel.writes.queue import WriteQueue
+from microos._kernel.writes.window import LOG_BASELINE_MAX
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.diagnostics import BecameLeader
@@ -131,7 +131,16 @@ class Kernel:
         # `current` holds the Raft group, which the role replaces as this node joins or leaves it.
         current = CurrentGroup()
         self.readiness = NodeReadiness(local, self.telemetry, self.members, current, self.finder)
-        writes = WriteQueue(
+        self.log = ReplicatedLog(
+            local=local,
+            telemetry=self.telemetry,
+            members=self.members,
+            state_machines=self.state_machines,
+            paths=self.paths,
+            current=current,
+            explain=self.readiness.reason,
+        )
+        self.log_writes = WriteQueue(
             "consensus",
             self.calls.scheduler,
             self.tasks.portal,
@@ -139,18 +148,10 @@ class Kernel:
             self.backpressure,
             large_max=limits.LOG_WRITE_WINDOW,
             baseline_max=LOG_BASELINE_MAX * self.transport.links.timeouts.latency_factor,
+            is_reachable=lambda: self.log.has_leader,
         )
-        self.telemetry.add_queues(writes.statistics)
-        self.log = ReplicatedLog(
-            local=local,
-            telemetry=self.telemetry,
-            members=self.members,
-            state_machines=self.state_machines,
-            paths=self.paths,
-            writes=writes,
-            current=current,
-            explain=self.readiness.reason,
-        )
+        self.telemetry.add_queues(self.log_writes.statistics)
+        self.log.on_committed = self.log_writes.report_progress
         self.any_member = AnyMember(
             local, self.calls, self.members, self.log, self.readiness.reason
         )

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
-from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
+from microos._kernel.writes.batches import in_batches
 from microos._peering.checks import IN_KAFKA
 from microos._peering.messages import EVENTS_WAIT, SILENCE_MAX, EventBatch, EventsRequest
 from microos._peering.offsets import TopicOffsets, split_old_offset

@@ -167,7 +167,7 @@ class ClusterDocuments:
         log = self._kernel.log
         with (
             self._kernel.telemetry.recorder.span("config", f"change {command.name}"),
-            log.writes.turn("config changes", timeout, TIMEOUT) as turn,
+            self._kernel.log_writes.turn("config changes", timeout, TIMEOUT) as turn,
         ):
             time_left = await turn.wait(len(data or b""), may_retry=may_wait)
             written = await log.execute(ConfigStateMachine, command, timeout=time_left)

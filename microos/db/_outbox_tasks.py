@@ -34,7 +34,7 @@ from microos._base.encoding.codec import Decoder
 from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.telemetry.log_record import log_event
-from microos._kernel.consensus.batches import in_batches
+from microos._kernel.writes.batches import in_batches
 from microos.db._application import ApplicationFinder
 from microos.db._outbox import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
 from microos.errors import (

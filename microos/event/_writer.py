@@ -17,10 +17,10 @@ from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span import EVENT_ID
 from microos._base.values import UNTYPED, Codec
-from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import context_for_node, current_front_end, in_caller, in_node
 from microos._kernel.kernel import Kernel
-from microos._kernel.writes.large_writes import Turn
+from microos._kernel.writes.batches import in_batches
+from microos._kernel.writes.queue import Turn
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -135,7 +135,7 @@ class EventWriter:
 
     def turn(self, keys: Sequence[str], timeout: float | None) -> Turn:
         """Return the turn of a publication. Events without a key are unordered."""
-        return self._kernel.log.writes.turn("events", timeout, TIMEOUT, [*filter(None, keys)])
+        return self._kernel.log_writes.turn("events", timeout, TIMEOUT, [*filter(None, keys)])
 
     @in_caller
     async def append(

@@ -42,7 +42,7 @@ from microos._kernel.execution.handle import (
     in_node,
     run_inline,
 )
-from microos._kernel.writes.large_writes import Turn, WriteQueue
+from microos._kernel.writes.queue import Turn, WriteQueue
 from microos.errors import LimitError, MicroosError, RejectedError
 from microos.kv._arguments import (
     condition_of,

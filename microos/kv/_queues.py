@@ -12,7 +12,7 @@ from __future__ import annotations
 from contextlib import aclosing
 
 from microos._kernel.local.runtime import Runtime
-from microos._kernel.writes.large_writes import never_refused
+from microos._kernel.writes.queue import never_refused
 from microos.kv._kv import Kv
 
 _Index = list[tuple[str, float]]

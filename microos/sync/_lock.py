@@ -769,12 +769,13 @@ class Lock(Handle):
         """Request the lock, and return once it is granted or this owner is queued."""
         command = self._acquire_command()
         log = self._kernel.log
+        writes = self._kernel.log_writes
         kind = None if self._namespace == LEADERS else "lock requests"
         timeout = self._request_timeout()
         if self._has_own_wait:
-            turn = log.writes.turn(kind, timeout, default_timeout=self._sync._settings.wait)
+            turn = writes.turn(kind, timeout, default_timeout=self._sync._settings.wait)
         else:
-            turn = log.writes.turn(kind, None, default_timeout=timeout)
+            turn = writes.turn(kind, None, default_timeout=timeout)
 
         # Set the flags first, because the command may commit even if this task is cancelled.
         self._may_be_in_log = True

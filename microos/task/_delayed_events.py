@@ -20,8 +20,8 @@ from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.values.times import Duration, Instant
-from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
+from microos._kernel.writes.batches import in_batches
 from microos.errors import MicroosError, OverloadedError, RejectedError, UncertainError
 from microos.event._record import EventRecord, decode_record
 from microos.event._writer import EventWriter

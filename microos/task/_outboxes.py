@@ -22,8 +22,8 @@ from microos._base.concurrency import shared_state
 from microos._base.encoding.codec import encode
 from microos._base.security.access import acting_as
 from microos._base.timing.backoff import Backoff
-from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
+from microos._kernel.writes.batches import in_batches
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.task._commands import ACCEPTED, EnqueueTask, TaskOperation, TaskVerdicts, Verdict
 from microos.task._record import WAITING, TaskRecord, TaskReference, receipt_key, task_key

@@ -24,8 +24,8 @@ from typing import NamedTuple
 import trio
 
 from microos._base.encoding.codec import encode
-from microos._kernel.consensus.batches import in_batches
 from microos._kernel.kernel import Kernel
+from microos._kernel.writes.batches import in_batches
 from microos.errors import MicroosError
 from microos.task._commands import FinishAttempt
 

@@ -17,13 +17,13 @@ import trio
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import region_of
 from microos._kernel.consensus.ask_member.queries import MemberQuery
-from microos._kernel.consensus.batches import BatchWriter
 from microos._kernel.consensus.retention import RetentionTimer
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.portal.front_ends import FrontEnds
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
+from microos._kernel.writes.batches import BatchWriter
 from microos.errors import (
     ConflictError,
     MicroosError,

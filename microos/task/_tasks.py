@@ -37,7 +37,6 @@ from microos._endpoints.remote import (
     remote,
     take_options,
 )
-from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.handle import (
     Handle,
     any_thread,
@@ -47,6 +46,7 @@ from microos._kernel.execution.handle import (
     in_node,
 )
 from microos._kernel.execution.portal.proxy import handle_of
+from microos._kernel.writes.batches import in_batches
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -362,7 +362,7 @@ class Tasks(Handle):
         )
 
         keys = (id,) if id else ()
-        with self._kernel.log.writes.turn("enqueues", timeout, TIMEOUT, keys) as turn:
+        with self._kernel.log_writes.turn("enqueues", timeout, TIMEOUT, keys) as turn:
             await turn.wait_to_encode(call)
             body = call if isinstance(call, bytes) else _encode_arguments(contract, *call)
             _check_arguments(contract, body)

@@ -8,9 +8,9 @@ from typing import Any, overload
 from microos import aio, blocking
 from microos._base.encoding.codec import encode
 from microos._base.python.arguments import require_seconds
-from microos._kernel.consensus.batches import in_batches
 from microos._kernel.execution.current_node import lazy_nodes
 from microos._kernel.execution.portal.proxy import handle_of
+from microos._kernel.writes.batches import in_batches
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.task._commands import RescheduleTask, SettleDelayedEvents

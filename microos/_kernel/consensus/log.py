@@ -29,7 +29,6 @@ from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
 from microos._kernel.observability.statistics import names_of
 from microos._kernel.observability.telemetry import NodeTelemetry
-from microos._kernel.writes.large_writes import WriteQueue
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UnavailableError
 from microos.raft.entry import Configuration
 from microos.raft.quorum import failure_tolerance
@@ -67,7 +66,6 @@ class ReplicatedLog:
         members: MemberDirectory,
         state_machines: StateMachineRegistry,
         paths: DataPaths[DataPath],
-        writes: WriteQueue,
         current: CurrentGroup,
         explain: Callable[[], str],
     ) -> None:
@@ -77,9 +75,8 @@ class ReplicatedLog:
         self._members = members
         self._state_machines = state_machines
         self._paths = paths
-        self.writes = writes
-        """Where the application's events, tasks and durable values wait before they get here."""
-        writes.is_reachable = lambda: self.has_leader
+        self.on_committed: Callable[[int], object] = lambda size: None
+        """Is told the size of each of this node's commands, in the thread that submitted it."""
         self._current = current
         self._explain = explain
 
@@ -186,7 +183,7 @@ class ReplicatedLog:
                     if error.reason != HISTORY_REPLACED or session is not None:
                         raise
                 else:
-                    self.writes.report_progress(len(command))
+                    self.on_committed(len(command))
                     return data
 
     @in_caller

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from microos._kernel.consensus.batches import BatchWriter
 from microos._kernel.consensus.retention import clamp_time
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
+from microos._kernel.writes.batches import BatchWriter
 from microos.errors import UncertainError
 from microos.event._log.state_machine import (
     EventStateMachine,

@@ -15,7 +15,7 @@ from math import inf
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Self
 
-from microos._kernel.writes.large_writes import never_refused
+from microos._kernel.writes.queue import never_refused
 from microos.errors import LeaseLostError, UnavailableError, UncertainError
 from microos.integrations._signed_bucket import SignedBucket
 

@@ -56,7 +56,7 @@ import trio
 from microos._base.types import Version
 from microos._kernel.execution.handle import current_deadline, in_caller, in_node
 from microos._kernel.kernel import Kernel
-from microos._kernel.writes.large_writes import never_refused
+from microos._kernel.writes.queue import never_refused
 from microos.errors import (
     ConflictError,
     LimitError,

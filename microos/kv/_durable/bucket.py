@@ -63,7 +63,7 @@ class DurableBucket(Bucket[T]):
         *,
         is_for_move: bool = False,
     ) -> None:
-        super().__init__(options, kernel.log.writes, kernel.runtime.clock)
+        super().__init__(options, kernel.log_writes, kernel.runtime.clock)
         self._kernel = kernel
         self._driver = driver
         self._store = store

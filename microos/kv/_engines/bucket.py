@@ -27,7 +27,7 @@ from microos._base.types import Version
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.handle import Executor, in_caller, in_node, run_inline
 from microos._kernel.kernel import Kernel
-from microos._kernel.writes.large_writes import WriteQueue
+from microos._kernel.writes.queue import WriteQueue
 from microos.errors import (
     MicroosError,
     RejectedError,

@@ -32,7 +32,7 @@ from microos._kernel.observability.statistics import QueueStatistics, names_of
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos._kernel.storage.tables import TableDirectory
 from microos._kernel.writes.combiner import UpdateCombiner
-from microos._kernel.writes.large_writes import WriteQueue
+from microos._kernel.writes.queue import WriteQueue
 from microos.errors import NoQuorumError
 from microos.kv._memory.coordinator import (
     HISTORY_REPLACED,

@@ -19,7 +19,7 @@ from microos._kernel.execution.handle import run_inline
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.backpressure import Backpressure
-from microos._kernel.writes.large_writes import WriteQueue
+from microos._kernel.writes.queue import WriteQueue
 from microos.config._config import Config
 from microos.config._edits import ConfigEdits
 from microos.config._resolver import ConfigResolver
@@ -50,7 +50,7 @@ class OneNode:
         unused: Any = None  # No write has to wait, because each one completes immediately.
         portal: Any = SimpleNamespace(marshal=lambda function: function)
         self.backpressure = Backpressure(self.runtime.clock, portal, unused)
-        self.writes = WriteQueue(
+        self.log_writes = WriteQueue(
             "log", self.scheduler, unused, unused, self.backpressure, large_max=2**20
         )
         self._index = 0

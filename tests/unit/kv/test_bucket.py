@@ -28,7 +28,7 @@ from microos._base.types import Version
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.combiner import UpdateCombiner
-from microos._kernel.writes.large_writes import WriteQueue
+from microos._kernel.writes.queue import WriteQueue
 from microos.errors import (
     ConflictError,
     LimitError,

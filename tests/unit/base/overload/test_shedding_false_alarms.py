@@ -13,7 +13,7 @@ import trio
 from fastapi import FastAPI
 
 import microos
-from microos._kernel.writes.write_shedding import WriteShedder
+from microos._kernel.writes.window import WriteShedder
 from microos.errors import OverloadedError, UnavailableError
 from microos.integrations import starlette
 from tests.support.queueing import Server, tally

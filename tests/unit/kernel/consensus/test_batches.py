@@ -10,8 +10,8 @@ from trio.testing import MockClock
 
 from microos._base import limits
 from microos._base.timing.clock import SystemClock
-from microos._kernel.consensus.batches import BatchWriter, CommitBatch
 from microos._kernel.execution.scheduler import TrioScheduler
+from microos._kernel.writes.batches import BatchWriter, CommitBatch
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 
 

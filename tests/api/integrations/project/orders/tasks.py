@@ -17,7 +17,7 @@ from django.core.cache import cache
 from django.db import connection
 
 import microos
-from microos._kernel.writes.write_shedding import WriteShedder
+from microos._kernel.writes.window import WriteShedder
 from microos._node.internals import features_of
 from microos.integrations.django import node
 

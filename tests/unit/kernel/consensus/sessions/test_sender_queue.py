@@ -20,7 +20,7 @@ from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.consensus.sessions.sender import IN_FLIGHT_MAX, CommandSender
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.scheduler import TrioScheduler
-from microos._kernel.writes.write_shedding import DELAY_MAX, WINDOW_MIN, WriteShedder
+from microos._kernel.writes.window import DELAY_MAX, WINDOW_MIN, WriteShedder
 from microos.errors import NoQuorumError
 
 

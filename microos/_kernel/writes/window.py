@@ -33,7 +33,7 @@ GROWTH_MAX = 1.5
 SILENCE_MAX = 1.0
 """If answers are overdue by this many seconds, the cause is an outage rather than overload."""
 
-MARGIN = 2.0
+MARGIN = 2.5
 """A small write that has waited is only sent if it has time for this many round trips."""
 
 LOG_BASELINE_MAX = 0.5
@@ -60,8 +60,6 @@ class WriteWindow:
         """Begin afresh after all writes have ended, so that a past overload holds nothing back."""
         if now > self._answered_at + SILENCE_MAX:
             self.size = WINDOW_MIN
-        self.time_needed = 0.0
-        """A small write that has fewer seconds left should be refused."""
         self._baseline = inf
         """The latency without a queue."""
         self.congested_until = -inf
@@ -69,9 +67,16 @@ class WriteWindow:
         self._burst_began_at = inf
         self._smallest_since = inf
         """Since when slow answers have kept the window at `WINDOW_MIN`."""
+
+        # One write's latency says little, because it may have been the first or the last of a
+        # batch, or have taken a quicker route. So we go by rounds, each of which ends once a write
+        # that was sent during it is answered.
         self._round_began_at = -inf
-        self._this_round = self._last_round = 0.0
-        """The longest latencies. A round ends once a write that was sent during it is answered."""
+        self._answers = 0
+        self._latency = self._last_latency = 0.0
+        """The mean latencies of this round and the last."""
+        self._in_flight = 0.0
+        """The most bytes in flight that a write of this round has met."""
 
     def allows(self, in_flight: float, now: float, has_waited: bool) -> bool:
         """Return whether a small write may be sent. If so, the caller must send it."""
@@ -93,14 +98,24 @@ class WriteWindow:
         self._answered_at = now
         if latency < self._baseline:
             self._baseline = min(latency, inf if is_small else self._baseline_max, self._baseline)
+        if sent_at >= self._round_began_at:
+            self._round_began_at = now
+            self._last_latency = self._latency
+            self._answers = 0
+            self._in_flight = 0.0
+        self._answers += 1
+        latency = self._latency = self._latency + (latency - self._latency) / self._answers
+        if in_flight > self._in_flight:
+            self._in_flight = in_flight
+        in_flight = self._in_flight
 
         # A slow disk or a distant leader takes as long for any amount, so there the window grows.
         # We allow two round trips, because a write may have to wait for the batch or sync ahead.
         target = 2 * self._baseline + DELAY_MAX
         if latency < target:
-            # One lucky answer must not release the whole queue.
             if GROWTH_MAX * in_flight > self.size:
-                self.size = max(self.size, in_flight * target / max(latency, target / GROWTH_MAX))
+                growth = target / max(latency, self._last_latency, target / GROWTH_MAX)
+                self.size = max(self.size, in_flight * growth)
                 self._smallest_since = inf
         elif in_flight >= WINDOW_MIN:  # Less can't have caused the delay.
             self.congested_until = now + latency + SILENCE_MAX
@@ -111,15 +126,11 @@ class WriteWindow:
             is_smallest = self.size == WINDOW_MIN
             self._smallest_since = min(self._smallest_since, now) if is_smallest else inf
 
-        if is_small:
-            if sent_at >= self._round_began_at:
-                self._round_began_at = now
-                self._last_round = self._this_round
-                self._this_round = 0.0
-            if latency > self._this_round:
-                self._this_round = latency
-                # One slow round is no evidence, because an election delays all writes once.
-                self.time_needed = MARGIN * min(latency, self._last_round)
+    @property
+    def time_needed(self) -> float:
+        """A small write that has fewer seconds left should be refused."""
+        # One slow round is no evidence, because an election delays everything in flight once.
+        return MARGIN * min(self._latency, self._last_latency)
 
     def is_silent(self, now: float) -> bool:
         """Return whether the destination seems to be out of reach, rather than overloaded."""

@@ -41,7 +41,7 @@ from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Scheduler, WaitQueue
 from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.writes.backpressure import Backpressure, is_background_work
-from microos._kernel.writes.write_shedding import WriteWindow
+from microos._kernel.writes.window import WriteWindow
 from microos.errors import (
     ConflictError,
     NoQuorumError,
@@ -91,6 +91,7 @@ class WriteQueue:
         scheduler: That of the node's thread.
         large_min, large_max: The range of the window for large writes, in bytes.
         baseline_max: See `WriteWindow`.
+        is_reachable: Returns False during a known outage, whose errors the writes must then get.
     """
 
     def __init__(
@@ -104,6 +105,7 @@ class WriteQueue:
         large_min: int = 32 * limits.KIB,
         large_max: int,
         baseline_max: float = inf,
+        is_reachable: Callable[[], bool] = lambda: True,
     ) -> None:
         self._name = name
         self._scheduler = scheduler
@@ -111,14 +113,15 @@ class WriteQueue:
         self._portal = portal
         self._paths = paths
         self._backpressure = backpressure
-        self.is_reachable: Callable[[], bool] = lambda: True
-        """Returns False during a known outage, in which writes must get that outage's errors."""
+        self._is_reachable = is_reachable
 
         # `shared_state.lock` guards the rest.
         self._shedder_of = lru_cache(KINDS_MAX)(LoadShedder)
         self._window = WriteWindow(baseline_max)
         self._small = _Lane(f"{name}.small_writes")
         self._large = _Lane(f"{name}.large_writes", large_min, large_max)
+        self._has_refused = False
+        """Whether a small write has given up waiting since the queue was last idle."""
         self._admitted: dict[Turn, None] = {}
         self._unstarted: dict[str, OrderedDict[Turn, None]] = {}
         """For each key, the writes that had to wait and whose callers have yet to send them."""
@@ -163,6 +166,13 @@ class WriteQueue:
         """Admit a write and return True, or else queue it, or raise `OverloadedError`."""
         with shared_state.lock:
             now = turn.began_at = turn.waiting_since = self._now()
+            if not self._admitted:
+                # An overload that has ended mustn't hold back the next burst.
+                self._window.restart(now)
+                if self._has_refused:
+                    self._has_refused = False
+                    self._shedder_of.cache_clear()
+
             ahead = self._unstarted and [
                 next(reversed(self._unstarted[key])) for key in turn.keys if key in self._unstarted
             ]
@@ -173,12 +183,10 @@ class WriteQueue:
                 lane = self._small
                 if turn.kind is not None and 0 < turn.timeout < inf:
                     turn.admission = self._shedder_of(turn.kind).admit(now, turn.timeout)
-                    if turn.admission is None and self.is_reachable():
+                    if turn.admission is None and self._is_reachable():
                         raise _overloaded(turn.kind)
 
             turn.lane = lane
-            if not self._admitted:
-                self._window.restart(now)
             if not (lane.waiting or ahead) and self._admit(turn, lane, now):
                 return True
             if len(lane.waiting) >= limits.WAITING_WRITES_MAX:
@@ -335,6 +343,7 @@ class WriteQueue:
         now = self._now()
         lane.drops += 1
         if lane is self._small and not self._window.is_silent(now):
+            self._has_refused = True
             return _overloaded("writes")
 
         # An exception from a signal handler may have kept callers from leaving the window.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from microos._kernel.writes.write_shedding import WINDOW_MIN, SendWindow
+from microos._kernel.writes.window import WINDOW_MIN, SendWindow
 
 
 def test_a_trickle_over_a_jittery_link_does_not_hold_up_the_next_burst() -> None:

@@ -13,7 +13,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from microos._base import limits
 from microos._base.timing.clock import SystemClock
 from microos._kernel.execution.scheduler import TrioScheduler
-from microos._kernel.writes.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
+from microos._kernel.writes.queue import LOG_BASELINE_MAX, LargeWriteQueue
 from microos.errors import LimitError, MicroosError, OverloadedError
 from tests.support.tuning import set_limits
 
