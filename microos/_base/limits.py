@@ -104,7 +104,7 @@ keep-alives.
 """
 
 SMALL_WRITE_MAX = 4 * KIB
-"""A larger event, task or value waits its turn in a `WriteQueue`."""
+"""A larger event, task or value waits in the large lane of a `WriteQueue`."""
 
 LOG_WRITE_WINDOW = 2 * MIB
 """The most that a node has in flight of large events, tasks and durable values.
@@ -113,10 +113,10 @@ That fills several Raft log entries, and a leader can take it from many nodes at
 """
 
 WAITING_WRITES_MAX = 65_536
-"""The capacity of a `WriteQueue`. Further writes are rejected."""
+"""The capacity of each lane of a `WriteQueue`. Further writes are rejected."""
 
 WAITING_WRITE_BYTES_MAX = 8 * MIB
-"""The encoded values that a `WriteQueue` holds. Later ones are encoded again in their turn."""
+"""The large values that a `WriteQueue` holds encoded. Later ones are encoded in their turn."""
 
 WATCH_QUEUE = 1
 """A watch holds only the latest state."""

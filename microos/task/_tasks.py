@@ -692,7 +692,7 @@ def build_request(
     if (timeout := options.pop("timeout", None)) is not None:
         require_seconds("timeout", timeout)
     template = _template(store, contract, **options)
-    body = call if isinstance(call, bytes) else _encode_arguments(contract, *call)
+    body = _encode_arguments(contract, arguments, keywords, assumed_options)
     (request,) = _complete(store, contract, template, [(template.id, body)])
     return request
 

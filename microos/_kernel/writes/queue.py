@@ -73,13 +73,13 @@ def never_refused() -> Iterator[None]:
 class _Lane:
     """The small or the large writes of a queue."""
 
-    def __init__(self, name: str, window_min: float = 0, window_max: float = inf) -> None:
+    def __init__(self, name: str) -> None:
         self.name = name
-        self.window_min = window_min
-        self.window_max = window_max
         self.waiting: OrderedDict[Turn, None] = OrderedDict()
-        self.in_flight: float = 0
-        """The bytes of the window that the admitted writes take."""
+        self.admitted: dict[Turn, int] = {}
+        """The writes in flight, and how many bytes of the window each one takes."""
+        self.in_flight = 0
+        """The sum of those bytes."""
         self.drops = 0
 
 
@@ -113,16 +113,17 @@ class WriteQueue:
         self._portal = portal
         self._paths = paths
         self._backpressure = backpressure
+        self._large_min = large_min
+        self._large_max = large_max
         self._is_reachable = is_reachable
 
         # `shared_state.lock` guards the rest.
         self._shedder_of = lru_cache(KINDS_MAX)(LoadShedder)
         self._window = WriteWindow(baseline_max)
         self._small = _Lane(f"{name}.small_writes")
-        self._large = _Lane(f"{name}.large_writes", large_min, large_max)
+        self._large = _Lane(f"{name}.large_writes")
         self._has_refused = False
         """Whether a small write has given up waiting since the queue was last idle."""
-        self._admitted: dict[Turn, None] = {}
         self._unstarted: dict[str, OrderedDict[Turn, None]] = {}
         """For each key, the writes that had to wait and whose callers have yet to send them."""
         self._waiting_bytes = 0
@@ -166,7 +167,7 @@ class WriteQueue:
         """Admit a write and return True, or else queue it, or raise `OverloadedError`."""
         with shared_state.lock:
             now = turn.began_at = turn.waiting_since = self._now()
-            if not self._admitted:
+            if not (self._small.admitted or self._large.admitted):
                 # An overload that has ended mustn't hold back the next burst.
                 self._window.restart(now)
                 if self._has_refused:
@@ -205,7 +206,7 @@ class WriteQueue:
 
     def _admit(self, turn: Turn, lane: _Lane, now: float) -> bool:
         """Give a write its share of the window, and return False if there is no room."""
-        size: float | None = turn.size
+        size = turn.size
         if lane is self._small:
             if not self._window.allows(lane.in_flight, now, has_waited=bool(lane.waiting)):
                 return False
@@ -214,20 +215,24 @@ class WriteQueue:
             if size is None:
                 is_scarce = lane.waiting or now < self._window.congested_until
                 size = limits.SMALL_WRITE_MAX if is_scarce else 0
-            share = size + REQUEST_BYTES
         else:
-            # No write takes more than half of the window, so that one which is stuck, or which
-            # consists of many batches, can't hold up all the others.
-            window = min(max(self._window.size, lane.window_min), lane.window_max)
-            share = window // 2 if size is None else min(size + REQUEST_BYTES, window // 2)
-            if lane.in_flight + share > window:
+            # Two writes are always admitted, so that one which is stuck, or which consists of many
+            # batches, can't hold up all the others.
+            window = int(min(max(self._window.size, self._large_min), self._large_max))
+            if size is None:
+                size = window // 2
+            if len(lane.admitted) >= 2 and lane.in_flight + size > window:
                 return False
-        self._admitted[turn] = None
-        lane.in_flight += share
-        turn.share = share
+        self._charge(turn, lane, size, now)
+        return True
+
+    def _charge(self, turn: Turn, lane: _Lane, size: int, now: float) -> None:
+        """Count a write as in flight from now on. Only a part of a bulk write ever is at once."""
+        share = REQUEST_BYTES + min(size, self._large_max // 2)
+        lane.in_flight += share - lane.admitted.get(turn, 0)
+        lane.admitted[turn] = share
         turn.sent_at = now
         turn.in_flight = max(self._small.in_flight, self._large.in_flight)
-        return True
 
     def _admit_waiting(self) -> None:
         """Admit the oldest writes of each lane, for as long as there is room."""
@@ -242,14 +247,14 @@ class WriteQueue:
         if lane is self._large:
             self._waiting_bytes -= turn.size or 0
 
-    def _may_start(self, turn: Turn) -> bool:
+    def _may_start(self, turn: Turn, lane: _Lane) -> bool:
         """Return whether a write has been admitted, and all earlier ones of its keys have started.
 
         Callers that are woken together may resume in any order, as they do in trio.
         """
         with shared_state.lock:
             lines = [self._unstarted[key] for key in turn.keys if key in self._unstarted]
-            return turn in self._admitted and all(next(iter(line)) is turn for line in lines)
+            return turn in lane.admitted and all(next(iter(line)) is turn for line in lines)
 
     def _release_keys(self, turn: Turn) -> None:
         """Let the later writes with the same keys follow this one. Idempotent."""
@@ -281,9 +286,8 @@ class WriteQueue:
 
             if self._unstarted:
                 self._release_keys(turn)
-            if turn in self._admitted:
-                del self._admitted[turn]
-                lane.in_flight -= turn.share
+            if turn in lane.admitted:
+                lane.in_flight -= lane.admitted.pop(turn)
                 is_small = lane is self._small
                 # A rejection, as at a quota, shows that the lane moves, but not how fast.
                 if not is_small and (is_answered or isinstance(error, RejectedError)):
@@ -317,7 +321,7 @@ class WriteQueue:
         scheduler.call_soon(restart_wait)
 
         while (lane := turn.lane) is not None:
-            may_start = self._may_start(turn)
+            may_start = self._may_start(turn, lane)
             give_up_at = self._give_up_at(turn, lane, may_start)
             # Check the time even after an admission, since which this loop may have been blocked.
             if self._now() >= give_up_at:
@@ -331,9 +335,12 @@ class WriteQueue:
 
     def _give_up_at(self, turn: Turn, lane: _Lane, may_start: bool) -> float:
         """Return when to stop waiting. A write that left at its last moment would be uncertain."""
-        deadline = turn.began_at + turn.timeout
         if lane is self._small:
-            return min(deadline, turn.handler_ends_at) - self._window.time_needed
+            deadline = min(turn.began_at + turn.timeout, turn.handler_ends_at)
+            latest = deadline - self._window.time_needed
+            # After a stall, no write seems to have enough time. If we refused them all at once, a
+            # batch job would fail one item after the other, so wait for the estimate to recover.
+            return latest if may_start else max(latest, (turn.began_at + deadline) / 2)
         if turn.own_timeout is not None:
             return turn.began_at + max(turn.timeout / 2, turn.timeout - turn.default_timeout)
         return inf if may_start else max(turn.waiting_since, self._moved_at) + turn.timeout
@@ -348,7 +355,7 @@ class WriteQueue:
 
         # An exception from a signal handler may have kept callers from leaving the window.
         with shared_state.lock:
-            for each in [each for each in self._admitted if now >= each.sent_at + each.timeout]:
+            for each in [each for each in lane.admitted if now >= each.sent_at + each.timeout]:
                 self._leave(each, TimeoutError())
 
         if lane is self._small:
@@ -379,9 +386,7 @@ class Turn:
     began_at: float
     waiting_since: float
     sent_at: float
-    share: float
-    """The bytes of the window that the write takes."""
-    in_flight: float
+    in_flight: int
     """The bytes that were in flight just after it was admitted."""
     wake: Callable[[], object] = staticmethod(do_nothing)
     """Makes the waiting caller check whether it may start. Any thread may call it."""
@@ -464,11 +469,7 @@ class Turn:
         queue = self._queue
         with shared_state.lock:
             if self.lane is not None:
-                share = min(size + REQUEST_BYTES, max(self.share, queue._window.size // 2))
-                self.lane.in_flight += share - self.share
-                self.share = share
-                self.sent_at = queue._now()
-                self.in_flight = max(queue._small.in_flight, queue._large.in_flight)
+                queue._charge(self, self.lane, size, queue._now())
                 queue._admit_waiting()
 
     @in_caller

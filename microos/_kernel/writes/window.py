@@ -33,8 +33,9 @@ GROWTH_MAX = 1.5
 SILENCE_MAX = 1.0
 """If answers are overdue by this many seconds, the cause is an outage rather than overload."""
 
-MARGIN = 2.5
-"""A small write that has waited is only sent if it has time for this many round trips."""
+MARGIN = 1.5
+MARGIN_MAX = 0.75
+"""A small write that has waited needs this many round trips to spare, or this many seconds."""
 
 LOG_BASELINE_MAX = 0.5
 """The `baseline_max` of the Raft log on a local network, in seconds."""
@@ -130,7 +131,8 @@ class WriteWindow:
     def time_needed(self) -> float:
         """A small write that has fewer seconds left should be refused."""
         # One slow round is no evidence, because an election delays everything in flight once.
-        return MARGIN * min(self._latency, self._last_latency)
+        latency = min(self._latency, self._last_latency)
+        return latency + min(MARGIN * latency, MARGIN_MAX)
 
     def is_silent(self, now: float) -> bool:
         """Return whether the destination seems to be out of reach, rather than overloaded."""

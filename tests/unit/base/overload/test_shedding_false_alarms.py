@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -13,7 +14,6 @@ import trio
 from fastapi import FastAPI
 
 import microos
-from microos._kernel.writes.window import WriteShedder
 from microos.errors import OverloadedError, UnavailableError
 from microos.integrations import starlette
 from tests.support.queueing import Server, tally
@@ -32,11 +32,7 @@ Simulate = Callable[[str, Work, Callable[[Request], Awaitable[None]]], None]
 @pytest.fixture
 def simulate(monkeypatch: pytest.MonkeyPatch) -> Simulate:
     def run(kind: str, work: Work, scenario: Callable[[Request], Awaitable[None]]) -> None:
-        service, app, writes = (
-            microos.Service("catalog"),
-            FastAPI(),
-            WriteShedder(trio.current_time),
-        )
+        service, app = microos.Service("catalog"), FastAPI()
 
         @app.get("/")
         async def route() -> None:
@@ -56,11 +52,12 @@ def simulate(monkeypatch: pytest.MonkeyPatch) -> Simulate:
             await app(scope | {"query_string": b""}, trio.sleep_forever, send)
             return {200: "ok", 503: "shed"}[response["status"]]
 
-        async def write() -> str:
+        async def write(node: microos.Node) -> str:
             started = trio.current_time()
             is_admitted = False
             try:
-                with writes.admit("puts", BUDGET):
+                with node._kernel.log_writes.turn("puts", None, BUDGET) as turn:
+                    await turn.wait()
                     is_admitted = True
                     await work()
                     if kind == "queued writes" and trio.current_time() > started + BUDGET:
@@ -84,7 +81,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch) -> Simulate:
             monkeypatch.setattr(starlette, "supervise", lambda *_: None)
             starlette.install(app)
             async with app.router.lifespan_context(app):
-                await scenario({"calls": call, "web": visit}.get(kind, write))
+                await scenario({"calls": call, "web": visit}.get(kind, partial(write, cluster[0])))
 
         run_cluster(serve, 1, services=lambda _: [service], within=2000)
 

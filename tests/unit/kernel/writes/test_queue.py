@@ -1,11 +1,11 @@
-"""The rules of the queue in which large writes wait, with a destination that takes a fixed time."""
+"""The rules of the queue in which writes wait, with a destination that takes a fixed time."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
@@ -13,11 +13,15 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from microos._base import limits
 from microos._base.timing.clock import SystemClock
 from microos._kernel.execution.scheduler import TrioScheduler
-from microos._kernel.writes.queue import LOG_BASELINE_MAX, LargeWriteQueue
-from microos.errors import LimitError, MicroosError, OverloadedError
+from microos._kernel.writes.queue import WriteQueue
+from microos._kernel.writes.window import BURST_MAX, LOG_BASELINE_MAX
+from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
 from tests.support.tuning import set_limits
 
 LARGE = b"x" * 100_000
+SMALL = b"x" * limits.SMALL_WRITE_MAX
+BURST = BURST_MAX // len(SMALL)
+"""This many small writes fill a new window."""
 DEFAULT_TIMEOUT = 5.0
 
 
@@ -28,43 +32,49 @@ class Writes:
         portal: Any = SimpleNamespace(marshal=lambda function: function)
         paths: Any = SimpleNamespace(run=lambda wait, *rest, needs_loop: wait(None, *rest))
         unused: Any = None  # These writes are no background work.
-        self.queue = LargeWriteQueue(
+        self.queue = WriteQueue(
             "test",
             scheduler,
             portal,
             paths,
             unused,
-            window_max=window_max,
+            large_max=window_max,
             baseline_max=LOG_BASELINE_MAX,
         )
         self._nursery = nursery
         self.sent: dict[object, tuple[Any, float]] = {}
         """Each write's value and timeout, in the order in which they were sent."""
+        self.encoded: list[object] = []
         self.errors: dict[object, type[Exception]] = {}
         self.scopes: dict[object, trio.CancelScope] = {}
 
     async def start(
         self,
         name: object,
-        encode: Callable[[], Any] = lambda: LARGE,
+        value: Any = LARGE,
         *,
         takes: float = 1.0,
         timeout: float | None = None,
         key: str = "",
+        kind: str | None = "puts",
         error: MicroosError | None = None,
     ) -> None:
-        async def write(value: Any, time_left: float) -> None:
-            self.sent[name] = value, time_left
-            await trio.sleep(takes)
-            if error is not None:
-                raise error
+        async def write() -> None:
+            with self.queue.turn(kind, timeout, DEFAULT_TIMEOUT, [key] if key else []) as turn:
+                await turn.wait_to_encode(value)
+                data = msgspec.msgpack.encode(value) if isinstance(value, dict) else bytes(value)
+                self.encoded.append(name)
+                time_left = await turn.wait(len(data))
+                self.sent[name] = data, time_left
+                await trio.sleep(takes)
+                if error is not None:
+                    raise error
 
         async def run() -> None:
             with trio.CancelScope() as self.scopes[name]:
                 try:
-                    keys = [key] if key else []
-                    await self.queue.run(encode, len, write, timeout, DEFAULT_TIMEOUT, keys)
-                except (MicroosError, RuntimeError) as raised:
+                    await write()
+                except MicroosError as raised:
                     self.errors[name] = type(raised)
 
         self._nursery.start_soon(run)
@@ -104,7 +114,7 @@ async def test_an_explicit_timeout_includes_the_wait_and_no_write_is_sent_at_its
 
     assert [round(timeout) for _, timeout in writes.sent.values()] == [5, 5, 4, 4, 3, 3]
     assert writes.errors == dict.fromkeys(range(6, 10), OverloadedError)
-    assert writes.queue.statistics()[0].drops == 4
+    assert writes.queue.statistics()[1].drops == 4
 
 
 @pytest.mark.guarantee("backpressure", "Large writes")
@@ -114,12 +124,12 @@ async def test_a_small_write_overtakes_all_but_those_with_its_key(
     async with open_writes() as writes:
         for name in "abc":
             await writes.start(name, key=name)
-        await writes.start("after c", lambda: b"small", key="c")
-        await writes.start("other", lambda: b"small", key="d")
+        await writes.start("after c", b"small", key="c")
+        await writes.start("other", b"small", key="d")
         await trio.sleep(3.0)
         await writes.start("e", key="e")
         await writes.start("f", key="f")
-        await writes.start("long after c", lambda: b"small", key="c")
+        await writes.start("long after c", b"small", key="c")
         assert list(writes.sent) == ["a", "b", "other", "c", "after c", "e", "f", "long after c"]
 
 
@@ -127,38 +137,30 @@ async def test_waiting_writes_hold_a_bounded_number_of_encoded_values(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_limits(monkeypatch, WAITING_WRITE_BYTES_MAX=3 * len(LARGE))
-    alive: set[int] = set()
-
-    class Encoded(bytes):
-        def __init__(self, _: bytes) -> None:
-            alive.add(id(self))
-
-        def __del__(self) -> None:
-            alive.remove(id(self))
-
     async with open_writes() as writes:
         for number in range(20):
-            await writes.start(number, partial(Encoded, LARGE))
-        assert len(alive) == 2 + 3
-        # Encoding this value a second time would yield nothing.
-        await writes.start("iterator", partial(bytes, iter(LARGE)))
+            await writes.start(number, {"pages": [LARGE]})
+        await writes.start("small", {"pages": [b"small"]})
 
-    assert [value for value, _ in writes.sent.values()] == [LARGE] * 21
+        # Two are in flight, and the third that waits exceeds the bound.
+        assert writes.encoded == [*range(2 + 3), "small"]
+        assert list(writes.sent) == [0, 1, "small"]
+
+    assert list(writes.sent) == [0, 1, "small", *range(2, 20)]
 
 
-async def test_a_value_that_changes_while_it_waits_is_never_sent_changed(
+async def test_only_a_write_beyond_that_bound_reads_its_value_in_its_turn(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    set_limits(monkeypatch, WAITING_WRITE_BYTES_MAX=len(LARGE))
+    set_limits(monkeypatch, WAITING_WRITE_BYTES_MAX=0)
     buffer = bytearray(LARGE)
     async with open_writes() as writes:
         for name in ["a", "b", "copy kept", "far back"]:
-            await writes.start(name, lambda: bytes(buffer))
-        await writes.start("used up", iter([LARGE]).__next__)
+            await writes.start(name, buffer, key="k")
+        await writes.start("behind it", b"small", key="k")
         buffer[-1] = 0
 
-    assert [value for value, _ in writes.sent.values()] == [LARGE] * 4
-    assert writes.errors == {"far back": RuntimeError}
+    assert [value for value, _ in writes.sent.values()] == [LARGE] * 3 + [buffer, b"small"]
 
 
 @pytest.mark.guarantee("backpressure", "Large writes")
@@ -168,7 +170,7 @@ async def test_writes_of_one_key_that_have_room_at_the_same_time_stay_in_order(
     async with open_writes() as writes:
         for number in range(100):
             value = LARGE if number < 3 or number % 5 == 0 else b"small"
-            await writes.start(number, partial(bytes, value), key="k")
+            await writes.start(number, value, key="k")
 
     assert list(writes.sent) == list(range(100))
 
@@ -233,3 +235,41 @@ async def test_a_full_queue_rejects_further_writes(
             await writes.start(number)
 
     assert writes.errors == {4: OverloadedError}
+
+
+async def test_unanswered_writes_hold_back_the_next_but_not_the_platforms_or_a_large_one(
+    autojump_clock: MockClock,
+) -> None:
+    async with open_writes() as writes:
+        for number in range(BURST + 1):
+            await writes.start(number, SMALL)
+        await writes.start("renewal", SMALL, kind=None)
+        await writes.start("large")
+        assert list(writes.sent) == [*range(BURST), "renewal", "large"]
+
+    assert writes.sent[BURST][1] == pytest.approx(DEFAULT_TIMEOUT - 1.0, abs=0.1)
+
+
+async def test_a_large_write_does_not_overtake_a_small_one_with_its_key(
+    autojump_clock: MockClock,
+) -> None:
+    async with open_writes() as writes:
+        for number in range(BURST):
+            await writes.start(number, SMALL)
+        await writes.start("small", SMALL, key="k")
+        await writes.start("large", key="k")
+
+    assert list(writes.sent)[BURST:] == ["small", "large"]
+
+
+@pytest.mark.parametrize(("takes", "error"), [(1.0, OverloadedError), (100.0, NoQuorumError)])
+async def test_a_small_write_whose_turn_comes_too_late_is_never_sent(
+    autojump_clock: MockClock, takes: float, error: type[Exception]
+) -> None:
+    async with open_writes() as writes:
+        for number in range(10 * BURST):
+            await writes.start(number, SMALL, takes=takes, timeout=3.5 if number >= BURST else 200)
+
+    assert set(writes.errors.values()) == {error}
+    assert writes.errors.keys() == set(range(10 * BURST)) - writes.sent.keys()
+    assert all(time_left > takes for _, time_left in writes.sent.values())

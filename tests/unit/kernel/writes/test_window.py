@@ -1,23 +1,35 @@
-"""A send window is only limited by a delay that the writes in flight can have caused."""
+"""A window is only limited by a delay that the writes in flight can have caused."""
 
 from __future__ import annotations
 
-from math import inf
-
-from microos._kernel.writes.window import WINDOW_MIN, SendWindow
+from microos._kernel.writes.window import BURST_MAX, DELAY_MAX, WINDOW_MIN, WriteWindow
 
 
 def test_a_trickle_over_a_jittery_link_does_not_hold_up_the_next_burst() -> None:
-    window = SendWindow()
+    window = WriteWindow()
     for second, latency in enumerate([0.1, 0.6, 0.2]):
-        window.record_answer(second, second + latency, in_flight=1000)
-    assert window.size == inf
+        window.record_answer(second, second + latency, in_flight=1000, is_small=True)
+    assert window.allows(BURST_MAX - 1, now=2.2, has_waited=False)
 
 
 def test_a_distant_destination_is_only_limited_once_writes_queue() -> None:
-    window = SendWindow()
-    window.record_answer(0.0, 0.3, in_flight=2 * WINDOW_MIN)
-    assert window.size == inf
+    window = WriteWindow()
+    window.record_answer(0.0, 0.3, in_flight=10 * WINDOW_MIN, is_small=True)
+    assert window.size > 10 * WINDOW_MIN
 
-    window.record_answer(1.0, 2.0, in_flight=10 * WINDOW_MIN)
-    assert window.size < 10 * WINDOW_MIN
+    window.record_answer(1.0, 2.0, in_flight=10 * WINDOW_MIN, is_small=True)
+    assert not window.allows(10 * WINDOW_MIN, now=2.0, has_waited=False)
+
+
+def test_a_backlog_without_answers_stops_growing() -> None:
+    window = WriteWindow()
+    assert window.allows(WINDOW_MIN, now=0.0, has_waited=False)
+    assert not window.allows(WINDOW_MIN + 1, now=DELAY_MAX, has_waited=False)
+
+
+def test_a_destination_that_has_become_slower_gets_its_window_back() -> None:
+    window = WriteWindow()
+    window.record_answer(0.0, 0.01, in_flight=1000, is_small=True)
+    for second in range(1, 20):
+        window.record_answer(second, second + 1.0, in_flight=window.size, is_small=True)
+    assert window.size > 10 * WINDOW_MIN

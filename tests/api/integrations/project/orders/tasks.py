@@ -6,7 +6,6 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
@@ -17,7 +16,7 @@ from django.core.cache import cache
 from django.db import connection
 
 import microos
-from microos._kernel.writes.window import WriteShedder
+from microos._kernel.writes.queue import WriteQueue
 from microos._node.internals import features_of
 from microos.integrations.django import node
 
@@ -174,7 +173,7 @@ def double_in_both_ways():
 def write_while_shed():
     def shed_twice():
         rejections = [microos.OverloadedError("full", reason="shed") for _ in range(2)]
-        return patch.object(WriteShedder, "admit", side_effect=[*rejections, nullcontext()])
+        return patch.object(WriteQueue, "_enter", side_effect=[*rejections, True])
 
     async def in_loop():
         await microos.current_node().config.set("shed", 2)

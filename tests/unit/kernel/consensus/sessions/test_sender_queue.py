@@ -20,7 +20,6 @@ from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.consensus.sessions.sender import IN_FLIGHT_MAX, CommandSender
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.scheduler import TrioScheduler
-from microos._kernel.writes.window import DELAY_MAX, WINDOW_MIN, WriteShedder
 from microos.errors import NoQuorumError
 
 
@@ -107,34 +106,3 @@ async def test_a_command_that_times_out_in_the_queue_is_never_sent(
         await wait_all_tasks_blocked()
 
         assert len(log.batches) == count
-
-
-async def test_unanswered_writes_hold_back_the_next_but_renewals_overtake_it(
-    autojump_clock: MockClock,
-) -> None:
-    shedder = WriteShedder(trio.current_time)
-    async with open_log() as log:
-        for body in (bytes(WINDOW_MIN), b"sent", b"held"):
-            with shedder.admit("puts", 10.0):
-                log.start(body)
-            await trio.sleep(2 * DELAY_MAX)
-        log.start(b"renewal")
-        log.start(b"release")
-
-        batches = await log.later_batches()
-        assert batches[1:] == [[b"sent"], [b"renewal"], [b"release"]]
-
-
-async def test_a_large_write_takes_a_few_held_ones_along(autojump_clock: MockClock) -> None:
-    shedder = WriteShedder(trio.current_time)
-    large = bytes(100_000)
-    barely_small = bytes(limits.SMALL_WRITE_MAX + 50)  # A command adds headers to the value.
-    async with open_log() as log:
-        for body in (bytes(WINDOW_MIN), b"sent", b"held", barely_small, b"left"):
-            with shedder.admit("puts", 10.0):
-                log.start(body)
-            await trio.sleep(2 * DELAY_MAX)
-        log.start(large)
-
-        batches = await log.later_batches()
-        assert batches[1:] == [[b"sent"], [b"held"], [barely_small], [large]]
