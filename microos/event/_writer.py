@@ -135,7 +135,8 @@ class EventWriter:
 
     def turn(self, keys: Sequence[str], timeout: float | None) -> Turn:
         """Return the turn of a publication. Events without a key are unordered."""
-        return self._kernel.log_writes.turn("events", timeout, TIMEOUT, [*filter(None, keys)])
+        ordered = [key for key in keys if key and isinstance(key, str)]  # `record` rejects others.
+        return self._kernel.log_writes.turn("events", timeout, TIMEOUT, ordered)
 
     @in_caller
     async def append(
