@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from microos._node.admin.client import ControlClient
+from microos._admin.control.client import ControlClient
 from microos.testing import eventually
 
 

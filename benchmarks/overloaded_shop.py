@@ -37,7 +37,7 @@ from _goodput import OK, OURS, Phase, Request, Row, Trial
 from _harness import HOST
 from _members import wait_for_members
 
-from microos._node.web.listener import BACKLOG
+from microos._admin.web.listener import BACKLOG
 from tests.support.processes import eventually, free_port
 from tests.support.resource_usage import confined_to
 from tests.support.servers.programs import extend_path

@@ -77,7 +77,7 @@ from pydantic import BaseModel
 
 import microos.aio
 import microos.blocking
-from microos._node.admin.client import ControlClient
+from microos._admin.control.client import ControlClient
 from microos.integrations.celery import celery_services
 from tests.support.processes import eventually
 from tests.support.servers.programs import extend_path

@@ -46,8 +46,8 @@ from microos.settings import Settings
 if TYPE_CHECKING:
     from microos._base.telemetry.span_recorder import span
     from microos._endpoints.remote import remote
+    from microos._hosting.open import open
     from microos._node.node import Node, current_node
-    from microos._node.startup.open import open
     from microos.event._record import Event
     from microos.kv._caching.cached import cached
     from microos.router._middleware import middleware

@@ -16,10 +16,11 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, cast
 
-from microos._base.collector import collector_paused
 from microos._base.exports import dir_of_exports
+from microos._hosting.collector import collector_paused
 
 with collector_paused():
+    from microos._hosting.open import OpenNode, opener
     from microos._kernel.execution.portal.event_loop import AsyncioBlock, AsyncioFrontEnd
     from microos._kernel.execution.portal.front_ends import front_ends_of
     from microos._kernel.execution.portal.node_thread import NodeThread
@@ -28,7 +29,6 @@ with collector_paused():
     from microos._kernel.execution.portal.threads import BlockingFrontEnd
     from microos._node.internals import record_exit
     from microos._node.node import Node, current_node
-    from microos._node.startup.open import OpenNode, opener
     from microos.service._service import Service
     from microos.settings import Settings
 

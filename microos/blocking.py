@@ -22,10 +22,12 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from microos._base.collector import collector_paused
 from microos._base.exports import PUBLIC_MODULES, dir_of_exports
+from microos._hosting.collector import collector_paused
 
 with collector_paused():
+    from microos._hosting.open import opener
+    from microos._hosting.supervision import supervise
     from microos._kernel.execution.current_node import hosting_node, lazy_nodes, lazy_substitutes
     from microos._kernel.execution.handle import Handle
     from microos._kernel.execution.portal.front_ends import front_ends_of
@@ -35,8 +37,6 @@ with collector_paused():
     from microos._node import node as _node
     from microos._node.internals import features_of, record_exit
     from microos._node.node import Node
-    from microos._node.startup.open import opener
-    from microos._node.startup.supervision import supervise
     from microos.service._service import Service
     from microos.settings import Settings
     from microos.task import _current

@@ -22,8 +22,8 @@ from hypothesis.internal.conjecture import providers
 from hypothesis.internal.constants_ast import Constants
 
 from microos import log
-from microos._base import app_name
 from microos._base.platform import raise_descriptor_limit
+from microos._hosting.servers import app_name
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.log import _output as output
 from microos.log._repeats import repeats
@@ -349,7 +349,7 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     # No newer code is going to take over an event that can't be decoded.
     monkeypatch.setattr("microos.event._groups.delivery.UNDECODABLE_WAIT", 0.0)
     # `open` stops waiting for the cluster after two seconds, which a busy machine can exceed.
-    monkeypatch.setattr("microos._node.startup.open.CONNECT_TIMEOUT", 60.0)
+    monkeypatch.setattr("microos._hosting.open.CONNECT_TIMEOUT", 60.0)
     # The nodes share one GIL, so a burst of calls can stall a handshake for more than a second.
     monkeypatch.setattr("microos._kernel.net.links.DIAL_TIMEOUT", 60.0)
     monkeypatch.setattr("microos._kernel.net.links.HANDSHAKE_TIMEOUT", 60.0)

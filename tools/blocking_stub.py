@@ -21,7 +21,7 @@ from microos._kernel.execution.portal.front_ends import NodeHandle
 
 ROOT = Path(__file__).parents[1]
 
-OPEN = "microos._node.startup.open"
+OPEN = "microos._hosting.open"
 
 HEAD = """\
 # Generated from the methods of `microos.Node` by `make docs`. Do not edit.

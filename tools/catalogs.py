@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from unittest import mock
 
 from microos import errors
+from microos._admin.web.responses import STATUSES, classify
 from microos._base.fields import describe_type, field_docstrings, get_field, setting_types
 from microos._base.telemetry import process_metrics
-from microos._node.web.responses import STATUSES, classify
 from microos.metrics import MetricFamily
 from microos.metrics._prometheus import render_cluster
 from microos.metrics._reports import MetricRequest

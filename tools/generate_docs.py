@@ -63,7 +63,7 @@ the protocols' internals, such as gossip timing and snapshot thresholds, which h
 COMMANDS = """\
 # Command-line reference
 
-Generated from `microos/_node/admin/operations` and `microos/_cli` by `make docs`. Do not edit.
+Generated from `microos/_admin/operations` and `microos/_cli` by `make docs`. Do not edit.
 
 `microos-node` runs a standalone node. `microos` is the CLI for inspecting and administering a
 running cluster; install it with `pip install '.[cli]'` in a checkout of the repository.

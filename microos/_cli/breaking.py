@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from microos._admin.output import StderrNotice
 from microos._cli import completion
 from microos._cli.contracts import is_service_name, load_contract, running_contracts
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.target import CommandTarget, click, write
-from microos._node.admin.output import StderrNotice
 
 if TYPE_CHECKING:
     from microos._contracts.changes import ContractChange

@@ -1,8 +1,8 @@
 """The `microos` command, which can administer a cluster through any of its nodes.
 
-It uses a blocking socket (`_node/admin/client.py`) and never imports trio, so a command's run time
+It uses a blocking socket (`_admin/control/client.py`) and never imports trio, so a command's run time
 is dominated by interpreter startup and a single round trip. Most commands are derived from the
-admin operations in `_node/admin/operations/`. This package implements only the commands that need
+admin operations in `_admin/operations/`. This package implements only the commands that need
 custom client-side logic.
 """
 
@@ -14,6 +14,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from microos._admin.output import missing_notice
+from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.security.keyring import format_key, key_id
 from microos._base.version import microos_version
@@ -34,8 +36,6 @@ from microos._cli.exits import INTERRUPTED, USAGE, report_error, report_write_er
 from microos._cli.groups import Command, CommandGroup
 from microos._cli.runners import RUNNERS, run_runner
 from microos._cli.target import CommandTarget, click, global_options, print_json, write
-from microos._node.admin.output import missing_notice
-from microos._node.admin.parameters import parse_label
 from microos.config._paths import DEFAULT, document_name
 from microos.errors import MicroosError, UnavailableError, UncertainError
 from microos.rpc.failure import shown_fields

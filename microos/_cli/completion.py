@@ -11,10 +11,10 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from microos._admin.control.client import ControlClient
 from microos._base.types import DEFAULT_CLUSTER
 from microos._cli.groups import Command
 from microos._cli.target import CommandTarget, click, completion_script, configured, global_options
-from microos._node.admin.client import ControlClient
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3

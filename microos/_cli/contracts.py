@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from microos._admin.output import StderrNotice
 from microos._base import limits
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.target import CommandTarget, click, print_json, write
-from microos._node.admin.output import StderrNotice
 from microos.errors import MicroosError, RejectedError, SettingsError
 
 if TYPE_CHECKING:

@@ -364,8 +364,8 @@ def _run(
     # settings validation don't need them.
     import trio
 
+    from microos._hosting.open import opener
     from microos._kernel.execution.portal.front_ends import same_loop_adapter
-    from microos._node.startup.open import opener
 
     async def on_open(node: Node) -> None:
         features_of(node).kernel.telemetry.add_queues(lambda: (_describe_queue(stdout_log),))

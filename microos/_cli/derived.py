@@ -28,6 +28,9 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import msgspec
 
+from microos._admin.operations import operations
+from microos._admin.parameters import CliSyntax, parse_label
+from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter
 from microos._cli import completion
 from microos._cli.groups import Command, CommandGroup
 from microos._cli.target import (
@@ -40,9 +43,6 @@ from microos._cli.target import (
     global_options,
     prompt_secret,
 )
-from microos._node.admin.operations import operations
-from microos._node.admin.parameters import CliSyntax, parse_label
-from microos._node.admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter
 
 ECHOED_VALUE_MAX = 60
 """Error messages truncate values to this many characters."""

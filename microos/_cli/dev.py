@@ -33,7 +33,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from microos._base.app_server import AppServer, declare_server
+from microos._admin.web.listener import BACKLOG
 from microos._base.extras import missing_extra
 from microos._base.security.paths import is_foreign, why_untrusted
 from microos._base.types import Address
@@ -42,8 +42,8 @@ from microos._cli.exits import USAGE, report_error
 from microos._cli.importing import split_target
 from microos._cli.run import WORKERS_MAX, ServiceProcess
 from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exit, exit_soon
+from microos._hosting.servers.app_server import AppServer, declare_server
 from microos._kernel.net.local import DEV_ADDRESS_FILE
-from microos._node.web.listener import BACKLOG
 from microos.auth._new_secret import generate_secret
 from microos.errors import MicroosError, SettingsError, UnavailableError
 from microos.log._formats import NODE_LOGGER

@@ -16,13 +16,13 @@ from importlib.util import find_spec
 from inspect import iscoroutinefunction
 from typing import Any
 
-from microos._base.app_server import postponing_worker_calls
+from microos._admin.web.listener import BACKLOG
 from microos._base.extras import missing_extra
 from microos._cli.importing import TargetImportError, format_failure, import_target
 from microos._cli.signals import STOP_SIGNALS, signal_handlers
 from microos._cli.supervisor import WorkerLink
+from microos._hosting.servers.app_server import postponing_worker_calls
 from microos._kernel.execution.current_node import lazy_nodes, nodes
-from microos._node.web.listener import BACKLOG
 from microos.errors import SettingsError
 from microos.settings import Settings
 from microos.settings._shutdown import grace_period_of

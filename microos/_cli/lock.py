@@ -17,15 +17,15 @@ from contextlib import suppress
 from signal import SIGHUP, SIGINT, SIGQUIT, SIGTERM
 from typing import Any
 
+from microos._admin.control.client import ControlClient, ControlStream
+from microos._admin.control.frames import HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT
+from microos._admin.output import json_text, local_time
 from microos._base.telemetry.log_record import escape_for_terminal
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.process_tree import TERMINATE_TIMEOUT, ProcessTree, guarded_tree
 from microos._cli.signals import signal_handlers
 from microos._cli.target import CommandTarget, Duration, click, without_defaults
-from microos._node.admin.client import ControlClient, ControlStream
-from microos._node.admin.frames import HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT
-from microos._node.admin.output import json_text, local_time
 from microos.errors import LeaseLostError, MicroosError
 
 SIGNALS = (SIGTERM, SIGHUP, SIGQUIT, SIGINT)

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from microos._admin.output import StderrNotice, missing_notice
 from microos._base.limits import LOG_RECENT_MAX
 from microos._cli import completion
 from microos._cli.derived import custom
 from microos._cli.target import CommandTarget, address_type, click, configured, write
 from microos._kernel.net.local import NAME
-from microos._node.admin.output import StderrNotice, missing_notice
 from microos.errors import RejectedError, UnavailableError
 
 if TYPE_CHECKING:

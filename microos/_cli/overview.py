@@ -11,7 +11,7 @@ from microos._cli.target import CommandTarget, click, print_json
 from microos.errors import UnauthorizedError, UnavailableError
 
 if TYPE_CHECKING:
-    from microos._node.admin.client import ControlClient
+    from microos._admin.control.client import ControlClient
 
 PROBLEMS_MAX = 3
 """The number of problems to show. `microos doctor` shows them all."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from microos._admin.parameters import parse_endpoint
 from microos._cli import completion
 from microos._cli.derived import custom, word_type
 from microos._cli.target import CommandTarget, click
-from microos._node.admin.parameters import parse_endpoint
 
 
 def parse_share(text: str) -> tuple[str, float]:

@@ -22,9 +22,8 @@ from inspect import unwrap
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from microos._base.app_server import AppServer, declare_server
+from microos._admin.web.listener import listen
 from microos._base.callbacks import do_nothing
-from microos._base.reloading import HELD_SIGNALS, Invocation
 from microos._base.telemetry.log_record import record
 from microos._base.types import Address
 from microos._cli import daemon
@@ -39,8 +38,9 @@ from microos._cli.supervisor import (
     describe_exit,
     exit_soon,
 )
+from microos._hosting.servers.app_server import AppServer, declare_server
+from microos._hosting.servers.reloading import HELD_SIGNALS, Invocation
 from microos._node.internals import features_of, wait_running
-from microos._node.web.listener import listen
 from microos.errors import MicroosError, SettingsError
 from microos.log._output import log_node_event, uninstall
 from microos.settings import Settings
@@ -180,7 +180,7 @@ def _serve_here(process: ServiceProcess, invocation: Invocation) -> int:
             requests.add(signal.SIGTERM if invocation.has_lost_terminal() else signal.SIGHUP)
 
     def on_imported(services: Sequence[Service]) -> None:
-        from microos._node.startup.dedicated import declare_dedicated_worker
+        from microos._hosting.companions.dedicated import declare_dedicated_worker
         from microos.service._service import has_process_tasks
 
         # Without `def` tasks, the companions would only cost memory.
@@ -279,7 +279,7 @@ class ServiceProcess:
     def _serve(self, link: WorkerLink | None) -> int:
         """Import the services, serve them until the node stops, and return the exit code."""
         # Imported here because a supervisor needs neither trio nor the node.
-        from microos._node.startup.open import opener
+        from microos._hosting.open import opener
 
         # `exit_soon` starts a timer that kills the process if application code keeps it alive. It
         # starts on an abort, and otherwise once the node has stopped.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
-from microos._base import reloading
+from microos._hosting.servers import reloading
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 

@@ -14,23 +14,23 @@ from typing import Any, NamedTuple
 import click as click  # Re-exported for the commands.
 import msgspec
 
-from microos._base.fields import FieldValidationError, convert_field, setting_types
-from microos._base.security.keyring import Keyring, parse_keys
-from microos._base.telemetry.log_record import escape_for_terminal
-from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE, parse_address
-from microos._cli.secrets import read_secret
-from microos._kernel.net.local import nearby_sockets
-from microos._node.admin.client import ControlClient
-from microos._node.admin.operations import operations
-from microos._node.admin.output import (
+from microos._admin.control.client import ControlClient
+from microos._admin.operations import operations
+from microos._admin.output import (
     Output,
     StderrNotice,
     TextTable,
     missing_notice,
     render_by_shape,
 )
-from microos._node.admin.parameters import parse_duration
-from microos._node.admin.registry import REQUIRED
+from microos._admin.parameters import parse_duration
+from microos._admin.registry import REQUIRED
+from microos._base.fields import FieldValidationError, convert_field, setting_types
+from microos._base.security.keyring import Keyring, parse_keys
+from microos._base.telemetry.log_record import escape_for_terminal
+from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE, parse_address
+from microos._cli.secrets import read_secret
+from microos._kernel.net.local import nearby_sockets
 from microos.errors import MicroosError, SettingsError, UnavailableError
 from microos.settings import Settings
 from microos.settings._sources import read_environment, read_file
@@ -69,7 +69,7 @@ class CommandTarget(NamedTuple):
         return self.node or _data_directory() or DEFAULT_NODE
 
     def _nodes(self) -> list[str]:
-        """Return the nodes to try, by the rule in `_node/startup/destination.py`."""
+        """Return the nodes to try, by the rule in `_hosting/destination.py`."""
         if self.node:
             return [each or DEFAULT_NODE for each in self.node.split(",")]
         # A member's data directory and its seeds name the same cluster, and the socket in the

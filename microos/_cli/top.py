@@ -20,11 +20,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from microos._admin.cluster_view import CallRates, TrafficSummary, rates_of
 from microos._base.telemetry.log_record import escape_for_terminal
 from microos._cli.signals import signal_handlers
 from microos._cli.tables import LiveScreen
 from microos._cli.target import CommandTarget
-from microos._node.admin.cluster_view import CallRates, TrafficSummary, rates_of
 from microos.metrics._traffic import PERIODS, CallSeries, TrafficHistory
 
 REFRESH_INTERVAL = 1.0

@@ -1,4 +1,4 @@
-"""Writes durable events in the CloudEvents JSON format, as described in `_node/web/events.py`.
+"""Writes durable events in the CloudEvents JSON format, as described in `_admin/web/events.py`.
 
 Unlike parsing, this doesn't need the CloudEvents SDK, so the console and webhooks work without it.
 """

@@ -8,10 +8,10 @@ from http import HTTPStatus
 from typing import Any
 
 from microos import blocking
+from microos._admin.web.guard import handle_of_node
+from microos._admin.web.responses import RawResponse, encode
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of
-from microos._node.web.guard import handle_of_node
-from microos._node.web.responses import RawResponse, encode
 from microos.errors import MicroosError
 from microos.http._clients import hide_error
 

@@ -42,8 +42,8 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
 
+from microos._admin.web.responses import RawResponse
 from microos._base.security.access import command_scope
-from microos._node.web.responses import RawResponse
 from microos.auth._logins import check_login_scopes
 from microos.auth._tokens import claims_of
 from microos.errors import (

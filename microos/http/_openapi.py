@@ -17,15 +17,15 @@ from urllib.parse import quote
 import msgspec
 import msgspec.inspect
 
+from microos._admin.operations.service_statistics import checked_schema, signature_of
+from microos._admin.parameters import UnixTime
+from microos._admin.registry import OperationParameter
+from microos._admin.web.endpoint import ETAG, HttpBinding
+from microos._admin.web.responses import KINDS, STATUSES, RequestFailure, ResponseMeta
 from microos._base.fields import field_docstrings
 from microos._base.values.schemas import Schema, map_references
 from microos._base.version import microos_version
-from microos._node.admin.operations.service_statistics import checked_schema, signature_of
-from microos._node.admin.parameters import UnixTime
-from microos._node.admin.registry import OperationParameter
 from microos._node.node import Node
-from microos._node.web.endpoint import ETAG, HttpBinding
-from microos._node.web.responses import KINDS, STATUSES, RequestFailure, ResponseMeta
 from microos.event._cloud_events import BATCH, EVENT, JSON
 
 REF = "#/components/schemas/{name}"

@@ -1,4 +1,4 @@
-"""The pools for which requests wait, by the rule of `_node/web/shares.py`."""
+"""The pools for which requests wait, by the rule of `_admin/web/shares.py`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import anyio
 import trio
 
-from microos._node.web.shares import Shares
+from microos._admin.web.shares import Shares
 
 T = TypeVar("T")
 

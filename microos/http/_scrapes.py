@@ -6,14 +6,14 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from microos._admin.operations import operations
+from microos._admin.web.endpoint import ApiRequest, HttpCaller
+from microos._admin.web.guard import authenticate
+from microos._admin.web.responses import RawResponse
 from microos._base.telemetry.metric_registry import registry
-from microos._kernel.workers.siblings import parent_server
-from microos._node.admin.operations import operations
+from microos._hosting.workers.siblings import parent_server
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._node.web.endpoint import ApiRequest, HttpCaller
-from microos._node.web.guard import authenticate
-from microos._node.web.responses import RawResponse
 from microos.errors import UnauthorizedError
 from microos.metrics._process import prometheus_client_metrics
 from microos.metrics._prometheus import PLAIN, accepted_type, render_cluster, render_metrics

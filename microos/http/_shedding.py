@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
+from microos._admin.web.responses import error_response
 from microos._base.networks import client_of
 from microos._base.security.web_request import RequestSender
 from microos._base.shedding import RETRY_AFTER, Admission, LoadShedder
@@ -35,7 +36,6 @@ from microos._kernel.execution.current_node import hosting_node, nodes
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._node.web.responses import error_response
 from microos.errors import OverloadedError
 from microos.http._listen_queue import HARMLESS_WAIT, ListenQueue, Wait
 from microos.http._request_wait import ProxyClock, has_hung_up, socket_of, wait_in_kernel

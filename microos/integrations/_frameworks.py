@@ -1,6 +1,6 @@
 """What the web framework integrations share: error responses, and finding the process's node.
 
-An application's responses use the status codes of the HTTP API (`_node/web/responses.py`), but they
+An application's responses use the status codes of the HTTP API (`_admin/web/responses.py`), but they
 are read by the public rather than by operators, and the application's own code chose what to call.
 Only a rejection therefore reveals its message, and a missing service is a server error, not a 404.
 An error's fields are never shown, because a service that adds one can't know who visits the site.
@@ -16,6 +16,7 @@ from http import HTTPStatus
 from typing import Any
 
 from microos import blocking
+from microos._admin.web.responses import STATUSES, RawResponse, classify, encode, retry_headers
 from microos._base.exceptions import is_overload, origin_of, release_frames
 from microos._base.telemetry.durations import (
     FAILED,
@@ -27,7 +28,6 @@ from microos._base.telemetry.durations import (
 from microos._base.values import InvalidValueError
 from microos._kernel.execution.current_node import deferred_node, lazy_nodes, nodes
 from microos._kernel.execution.portal.front_ends import front_ends_of
-from microos._node.web.responses import STATUSES, RawResponse, classify, encode, retry_headers
 from microos.errors import (
     LimitError,
     MicroosError,

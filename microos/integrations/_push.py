@@ -13,8 +13,8 @@ from starlette import status
 from starlette.types import Message, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
-from microos._base import app_server
 from microos._base.values import codec_of
+from microos._hosting.servers import app_server
 from microos.event import MessageReader
 
 _SHUTDOWN_POLL_INTERVAL = 0.25

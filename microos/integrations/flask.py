@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from microos import blocking
-from microos._base import app_server
-from microos._base.app_name import declare_web_application
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._base.test_runs import current_test_run
+from microos._hosting.servers import app_server
+from microos._hosting.servers.app_name import declare_web_application
 from microos._kernel.execution.current_node import nodes, using_node
 from microos._kernel.workers.secret_keys import declare_secret_keys
 from microos.errors import MicroosError

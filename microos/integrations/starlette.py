@@ -21,14 +21,14 @@ from typing import Any
 import trio
 
 from microos import aio
-from microos._base import app_server
-from microos._base.app_name import declare_web_application
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._base.telemetry.span_recorder import internal_work
+from microos._hosting.open import open as open_under_trio
+from microos._hosting.servers import app_server
+from microos._hosting.servers.app_name import declare_web_application
+from microos._hosting.supervision import supervise
 from microos._kernel.execution.current_node import hosting_node, using_node
-from microos._node.startup.open import open as open_under_trio
-from microos._node.startup.supervision import supervise
 from microos.errors import MicroosError, SettingsError
 from microos.http._health import PATHS, check_health
 from microos.integrations._frameworks import public_response

@@ -29,7 +29,7 @@ _PROLOGUE = "import gc, sys; sys.path[:] = sys.argv[3:]; fds = [*map(int, sys.ar
 
 # Our modules live as long as the process does, and searching them for garbage would take a tenth of
 # its startup time.
-_IMPORT = "gc.disable(); import microos._node.task_process as t; gc.freeze(); gc.enable(); "
+_IMPORT = "gc.disable(); import microos._hosting.task_process as t; gc.freeze(); gc.enable(); "
 
 FORK_SERVER = f"{_PROLOGUE}{_IMPORT}t.run_fork_server(*fds)"
 

@@ -4,7 +4,7 @@
                            └─▶ interrupted, then killed: at the timeout, or by `stop`
 
 The worker limits how many attempts run at once (`_slots.py`), so the pool doesn't need a
-size of its own. `_launcher.py` creates the children, whose program is `_node/task_process.py`. Each
+size of its own. `_launcher.py` creates the children, whose program is `_hosting/task_process.py`. Each
 has a keeper (`_keeper.py`), which kills it with all of its descendants, also if the parent dies.
 
 A task may hold locks through its child's own node. The parent frees them when the child dies, and

@@ -25,7 +25,7 @@ from string import ascii_lowercase
 from tempfile import TemporaryDirectory
 from typing import IO, Any, ClassVar, Self, TypeVar
 
-from microos._node.admin.client import ControlClient
+from microos._admin.control.client import ControlClient
 from microos.errors import MicroosError
 
 EXECUTABLE = Path(sys.executable).with_name("microos-node")

@@ -12,6 +12,8 @@ import trio
 
 from microos import aio, blocking
 from microos._endpoints.types import is_async
+from microos._hosting.open import open as open_in_trio
+from microos._hosting.open import opener
 from microos._kernel.execution.portal.background_loop import loop_in_thread
 from microos._kernel.execution.portal.event_loop import AsyncioFrontEnd
 from microos._kernel.execution.portal.front_ends import front_ends_of
@@ -20,8 +22,6 @@ from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.execution.portal.threads import ThreadBlock
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._node.startup.open import open as open_in_trio
-from microos._node.startup.open import opener
 from microos.auth._new_secret import generate_secret
 from microos.service._service import Service, declared_functions, service_records
 from microos.settings import Settings

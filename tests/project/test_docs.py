@@ -129,7 +129,7 @@ def test_documented_log_events_and_their_fields_exist() -> None:
 def test_messages_quoted_under_troubleshooting_exist() -> None:
     messages = "\n".join(
         node.value
-        for package in ("_node/admin", "_cli")
+        for package in ("_admin", "_cli")
         for path in (ROOT / "microos" / package).rglob("*.py")
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)

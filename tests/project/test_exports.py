@@ -77,7 +77,7 @@ OPTIONAL = (
     "microos._base.values.pydantic_support",
     *(
         "microos._cli.",
-        "microos._node.web.events",
+        "microos._admin.web.events",
         "microos.http.",
         "microos.integrations.",
         "microos.metrics._otlp",
@@ -343,9 +343,9 @@ def test_import_microos_loads_few_modules() -> None:
 
 
 RARE = {
-    "microos._node.admin.operations",
-    "microos._node.admin.registry",
-    "microos._node.admin.server",
+    "microos._admin.operations",
+    "microos._admin.registry",
+    "microos._admin.control.server",
     "microos.trace._export",
 }
 """Modules that only a control connection or a trace exporter needs."""

@@ -28,7 +28,7 @@ MODULES = sorted(p for p in ROOT.rglob("*.py") if p != ROOT / "__init__.py")
 NESTED_UNITS = {
     *("_base/security", "_base/telemetry", "_base/values"),
     *("_kernel/execution", "_kernel/net", "_kernel/storage"),
-    *("_node/admin", "_node/startup", "_node/task_process", "_node/task_runner", "_node/web"),
+    *("_admin", "_node/startup", "_node/task_process", "_node/task_runner", "_admin/web"),
 }
 
 # The tests share the parsed modules, so they have to run in the same process.
@@ -249,7 +249,7 @@ PRIVATE_ACCESSES = {
     "microos.discovery._discovery": {"_close", "_current", "_next", "_start"},
     # A lazy node forwards every name without an underscore to the node, so its own attributes
     # need one.
-    "microos._node.web.guard": {"_opened"},
+    "microos._admin.web.guard": {"_opened"},
     "microos.integrations._frameworks": {"_node"},
     "microos.integrations.flask": {"_node"},
     # This one is `weakref.finalize`'s, which has no other way to list the finalizers.

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 from starlette.applications import Starlette
 
+from microos._admin.web.listener import listen
 from microos._base.types import Address
 from microos._cli import dev, dev_app
-from microos._node.web.listener import listen
 
 ROOT = Path(__file__).parents[2]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import microos
-from microos._node.admin.operations import operations
+from microos._admin.operations import operations
 
 PACKAGE = Path(microos.__file__).parent
 
@@ -24,8 +24,9 @@ importlib.metadata.version = no_metadata
 sys.path.insert(0, sys.argv[1])
 
 import microos
-from microos._node.admin.operations import operations
-from microos._node.web import endpoint, pages
+from microos._admin.operations import operations
+from microos._admin.web import endpoint
+from microos._admin.console import pages
 from microos.http import _openapi
 
 assert microos.__file__.endswith(".pyc"), microos.__file__
@@ -42,7 +43,7 @@ def test_the_package_runs_from_a_zip_file_of_bytecode(tmp_path: Path) -> None:
     archive = tmp_path / "application.zip"
     with zipfile.PyZipFile(str(archive), "w") as contents:
         contents.writepy(str(PACKAGE))
-        for path in (PACKAGE / "_node/web/console").rglob("*"):
+        for path in (PACKAGE / "_admin/console/static").rglob("*"):
             contents.write(path, path.relative_to(PACKAGE.parent))
 
     command = [sys.executable, "-c", APPLICATION, str(archive)]

@@ -33,6 +33,9 @@ import trio
 
 import microos
 from microos import Node
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller, AdminOperation
+from microos._admin.web.endpoint import HttpCaller
 from microos._base.codec import encode
 from microos._base.security.access import (
     ADMIN,
@@ -43,9 +46,6 @@ from microos._base.security.access import (
 )
 from microos._base.security.policy import Rule
 from microos._base.telemetry.span import Span
-from microos._node.admin.operations import operations
-from microos._node.admin.registry import AdminCaller, AdminOperation
-from microos._node.web.endpoint import HttpCaller
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
 from microos.log._recent import recent
 from microos.rpc.messages import APPLICATION

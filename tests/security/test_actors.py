@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 import microos
 from microos import Node, Service
+from microos._admin.operations import operations
+from microos._admin.web.endpoint import HttpCaller
 from microos._base.security.access import ADMIN, Actor, actor, on_behalf_of
 from microos._base.types import parse_address
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.net.handshake import HandshakeConnection, UseLink, exchange_hellos, link_frame
 from microos._kernel.net.wire import Channel, pack_frames
-from microos._node.admin.operations import operations
-from microos._node.web.endpoint import HttpCaller
 from microos.errors import UnauthorizedError
 from microos.rpc.core import RpcConnection
 from microos.rpc.reassembly import ReassemblyTotal

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from microos._admin.control.client import ControlClient
 from microos._base import limits
-from microos._node.admin.client import ControlClient
 from microos.auth._messages import AddSigningKey
 from microos.auth._passwords import create_recovery_proof
 from microos.auth._tokens import new_key

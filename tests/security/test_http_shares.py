@@ -21,8 +21,8 @@ from starlette.routing import Route
 
 import microos
 from microos import blocking
+from microos._admin.web.endpoint import BODIES_MAX, BODY_MAX, HttpBinding, bindings
 from microos._base.values import Codec
-from microos._node.web.endpoint import BODIES_MAX, BODY_MAX, HttpBinding, bindings
 from microos.http import _application as application
 from microos.http import _pools as pools
 from microos.http import create_app

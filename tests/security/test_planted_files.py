@@ -12,13 +12,13 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from microos import MicroosError, Settings, blocking
+from microos._admin.control.client import ControlClient
 from microos._base import platform
 from microos._base.security.paths import why_untrusted
 from microos._cli.dev import find_project
 from microos._cli.importing import _import_module
 from microos._cli.secrets import read_secret
 from microos._kernel.storage.system import LOCK, SystemDisk
-from microos._node.admin.client import ControlClient
 from microos.config._sources import FileReader
 from microos.testing import eventually
 

@@ -9,8 +9,8 @@ import trio
 from msgspec.structs import replace
 
 import microos
-from microos._node.admin.operations import operations
-from microos._node.web.endpoint import HttpCaller
+from microos._admin.operations import operations
+from microos._admin.web.endpoint import HttpCaller
 from microos.errors import OverloadedError, RejectedError, UnauthorizedError
 from microos.settings import DiscoverySettings, TaskSettings
 from tests.support.access import denied

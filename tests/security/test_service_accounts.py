@@ -10,11 +10,11 @@ import pytest
 
 import microos
 from microos import Node
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
+from microos._admin.web.endpoint import HttpCaller
 from microos._base import limits
 from microos._base.security.access import ADMIN, SIGN_UP, Actor, Identity, acting_as, actor
-from microos._node.admin.operations import operations
-from microos._node.admin.registry import AdminCaller
-from microos._node.web.endpoint import HttpCaller
 from microos.auth._messages import AuthStateChanged
 from microos.errors import ConflictError, LimitError
 from microos.service import Service

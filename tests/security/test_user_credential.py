@@ -20,10 +20,10 @@ from typing import Any
 import pytest
 
 import microos.blocking
+from microos._admin.control import client as client_module
 from microos._base.hashing import label_hash
 from microos._base.security.user_credential import NONCE_SIZE, PROOF_SIZE, UserCredential
 from microos._kernel.net import wire
-from microos._node.admin import client as client_module
 from microos.errors import RejectedError, UnauthorizedError
 from microos.settings import Settings
 from tests.support import terminal

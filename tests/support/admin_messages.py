@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, cast
 
+from microos._admin.control.frames import MORE, ControlMessage, decode_value, pack_message
+from microos._admin.operations import operations
+from microos._admin.output import to_jsonable
+from microos._admin.registry import AdminCaller
 from microos._base.clock import Clock, SystemClock
 from microos._base.codec import encode_in_order
 from microos._base.security.access import Authorizer
-from microos._node.admin.frames import MORE, ControlMessage, decode_value, pack_message
-from microos._node.admin.operations import operations
-from microos._node.admin.output import to_jsonable
-from microos._node.admin.registry import AdminCaller
 from microos.rpc import messages as rpc
 
 

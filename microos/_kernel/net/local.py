@@ -34,7 +34,7 @@ from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE
 NAME = "control.sock"
 
 WORKERS_DIRECTORY = "workers"
-"""Where the processes that share a data directory register (`_kernel/workers/siblings.py`)."""
+"""Where the processes that share a data directory register (`_hosting/workers/siblings.py`)."""
 
 PROJECT_FILES = ("microos.toml", "pyproject.toml", "manage.py")
 """The files that mark the root of a project."""

@@ -24,6 +24,7 @@ from typing import Any
 
 import trio
 
+from microos._admin.control.connections import ControlConnections
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address
@@ -36,7 +37,6 @@ from microos._kernel.local_node import open_local_node
 from microos._kernel.net.network import StreamListener
 from microos._kernel.net.system import LocalListener
 from microos._kernel.runtime import Runtime
-from microos._node.admin.connections import ControlConnections
 from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos.service._service import Service
@@ -130,7 +130,7 @@ def _serve_control_connections(node: Node, kernel: Kernel) -> None:
 
 
 def _start_console_server(node: Node) -> str:
-    from microos._node.web.console_server import start_console_server  # Few nodes ever need it.
+    from microos._admin.console.server import start_console_server  # Few nodes ever need it.
 
     return start_console_server(node)
 

@@ -13,7 +13,7 @@ from celery import _state
 from microos import blocking
 from microos._base.backoff import Backoff
 from microos._base.internals import read_internal
-from microos._kernel.workers.siblings import SERVED
+from microos._hosting.workers.siblings import SERVED
 from microos.errors import SettingsError, UnavailableError, UncertainError
 from microos.integrations._buckets import run_with_node
 from microos.integrations._frameworks import default_to

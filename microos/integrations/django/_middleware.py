@@ -21,9 +21,9 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import resolve
 from django.utils import translation
 
-from microos._base import app_server
 from microos._base.exceptions import is_overload, unwrap_group
 from microos._base.internals import read_internal
+from microos._hosting.servers import app_server
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos.errors import MicroosError
 from microos.http._health import PATHS, check_health

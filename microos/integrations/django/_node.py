@@ -28,8 +28,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, ManagementUtility
 
 from microos import blocking
-from microos._base.app_server import limit_wait_for_threads
 from microos._base.test_runs import current_test_run
+from microos._hosting.open import opener
+from microos._hosting.servers.app_server import limit_wait_for_threads
 from microos._kernel.execution.current_node import lazy_nodes, lazy_substitutes, nodes
 from microos._kernel.execution.portal.background_loop import open_with_background_loop
 from microos._kernel.execution.portal.front_ends import front_ends_of
@@ -38,7 +39,6 @@ from microos._kernel.execution.portal.threads import ThreadBlock
 from microos._kernel.shutdown.leases import LeaseTracker
 from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
-from microos._node.startup.open import opener
 from microos.integrations._frameworks import default_nodes, logger
 from microos.integrations.django import _project, _relay, _runserver, _testing
 from microos.service._service import Service

@@ -9,9 +9,9 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from microos._hosting.open import OpenNode
 from microos._kernel.execution.portal.front_ends import AdapterFactory
 from microos._node.node import Node
-from microos._node.startup.open import OpenNode
 from microos.db._orm_outbox import open_for_lookups
 from microos.errors import RejectedError
 

@@ -16,13 +16,13 @@ from typing import Any
 
 import trio
 
+from microos._admin.operations import operations
+from microos._admin.output import to_jsonable
+from microos._admin.registry import AdminCaller
 from microos._base.telemetry.log_record import DiagnosticConverter, kind_of
 from microos._endpoints.types import is_async
 from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
 from microos._kernel.storage.memory import MemoryDisk
-from microos._node.admin.operations import operations
-from microos._node.admin.output import to_jsonable
-from microos._node.admin.registry import AdminCaller
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos._node.startup.build import open_in_runtime

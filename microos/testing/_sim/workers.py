@@ -16,21 +16,21 @@ import trio
 from msgspec.structs import replace
 
 from microos._base.types import Address
-from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
-from microos._kernel.storage.memory import MemoryDisk
-from microos._kernel.workers.lifetime import CompanionLifetime
-from microos._kernel.workers.registry import (
-    ProcessRole,
-    Registrations,
-    WorkerRegistration,
-    WorkerRegistry,
-)
-from microos._kernel.workers.sharing import (
+from microos._hosting.workers.lifetime import CompanionLifetime
+from microos._hosting.workers.sharing import (
     POLL_INTERVAL,
     DirectorySharing,
     as_client_of,
     may_start_agent,
     with_machine_zone,
+)
+from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
+from microos._kernel.storage.memory import MemoryDisk
+from microos._kernel.workers.registry import (
+    ProcessRole,
+    Registrations,
+    WorkerRegistration,
+    WorkerRegistry,
 )
 from microos._node.internals import features_of
 from microos._node.node import Node

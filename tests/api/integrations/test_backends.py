@@ -54,7 +54,7 @@ OUTAGE = (microos.UnavailableError, microos.UncertainError)
 
 
 def open_ready(stack: ExitStack, settings: microos.Settings) -> blocking.Node:
-    with patch("microos._node.startup.open.CONNECT_TIMEOUT", TIMEOUT):
+    with patch("microos._hosting.open.CONNECT_TIMEOUT", TIMEOUT):
         node = stack.enter_context(blocking.open(settings=settings))
     node.wait_ready(TIMEOUT)
     return node

@@ -60,7 +60,7 @@ Layers = Callable[..., list[MicroosChannelLayer]]
 def nodes() -> Iterator[list[blocking.Node]]:
     settings = microos.Settings.local(kv={"timeout": TIMEOUT, "drop_grace": 2 * TIMEOUT})
     with (
-        patch("microos._node.startup.open.CONNECT_TIMEOUT", TIMEOUT),
+        patch("microos._hosting.open.CONNECT_TIMEOUT", TIMEOUT),
         blocking.open(settings=settings) as member,
         blocking.open(settings=settings, seeds=[member.address], client=True) as client,
     ):

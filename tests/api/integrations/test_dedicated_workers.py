@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from microos._base import platform
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from tests.api.integrations.sites import Site
 from tests.support.environments import environment_with
 from tests.support.processes import TIMEOUT, eventually

@@ -73,7 +73,7 @@ ENGINES = {"redis": "redis_url", "postgresql": "postgresql"}
 def node(request: pytest.FixtureRequest) -> Iterator[blocking.Node]:
     """A member, a client such as a task's child, or a client whose keys are on an engine."""
     with ExitStack() as stack:
-        stack.enter_context(patch("microos._node.startup.open.CONNECT_TIMEOUT", TIMEOUT))
+        stack.enter_context(patch("microos._hosting.open.CONNECT_TIMEOUT", TIMEOUT))
         settings = SETTINGS
         if request.param in ENGINES:
             url = private(request.getfixturevalue(ENGINES[request.param]))

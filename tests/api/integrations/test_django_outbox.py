@@ -17,7 +17,7 @@ import psycopg
 import pymysql
 import pytest
 
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from tests.api.integrations.sites import Site
 from tests.support.environments import environment_with
 from tests.support.processes import TIMEOUT, eventually, free_port

@@ -349,7 +349,7 @@ def test_each_flask_application_opens_its_own_node_at_the_first_request(stack: E
 def test_a_flask_worker_survives_an_unreachable_cluster(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._node.startup.open.CONNECT_TIMEOUT", 0.01)
+    monkeypatch.setattr("microos._hosting.open.CONNECT_TIMEOUT", 0.01)
     monkeypatch.setenv("MICROOS_NODE", f"127.0.0.1:{free_port()}")
     app = Flask("shop")
     node = extension(stack, app, client=True).node

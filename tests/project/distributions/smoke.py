@@ -109,8 +109,8 @@ def check_files() -> None:
     for name in (
         "py.typed",
         "blocking.pyi",
-        "_node/web/console/index.html",
-        "_node/web/console/app.js",
+        "_admin/console/static/index.html",
+        "_admin/console/static/app.js",
     ):
         assert (package / name).is_file(), name
 

@@ -1401,7 +1401,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="leaves-a-dead-workers-sessions-to-expire",
         breaks="The locks, partitions and tasks of a killed worker stay taken for a whole TTL.",
-        module="microos._kernel.workers.sharing",
+        module="microos._hosting.workers.sharing",
         text="await member.log.close_sessions(unclosed_boots, timeout=CLOSE_TIMEOUT)",
         replacement="pass",
         scenario="shared_directory",
@@ -1410,7 +1410,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="ends-the-agent-between-two-workers",
         breaks="The agent stops while its server is slow to replace the workers.",
-        module="microos._kernel.workers.lifetime",
+        module="microos._hosting.workers.lifetime",
         text="list(filter(self._registry.is_server_running, self._servers))",
         replacement="[]",
         scenario="tests/unit/kv/memory/test_worker_restarts.py::"
@@ -1419,10 +1419,10 @@ PLANTED_BUGS = (
     PlantedBug(
         name="expects-no-new-agent",
         breaks="In-memory operations fail at once while the agent is being replaced.",
-        module="microos._kernel.workers.sharing",
+        module="microos._hosting.workers.sharing",
         text="is_needed and not shutdown.is_leaving",
         replacement="False",
-        scenario="tests/unit/kernel/workers/test_agent_replacement.py::"
+        scenario="tests/unit/hosting/companions/test_agent_replacement.py::"
         "test_a_reload_with_other_settings_replaces_the_agent_and_keeps_the_keys",
         violates=("test NoQuorumError",),
     ),

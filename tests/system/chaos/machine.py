@@ -22,7 +22,7 @@ from time import monotonic
 import msgspec
 import trio
 
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from tests.system.chaos.history import Recorder
 from tests.system.chaos.plan import Topology
 from tests.system.chaos.worker import Command, Request, Response, WorkerConfig

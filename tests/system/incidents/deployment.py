@@ -21,7 +21,7 @@ from typing import IO, Any, Literal
 
 from microos._base.limits import KEY_SIZE
 from microos._base.security.keyring import format_key
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from microos.errors import UnavailableError
 from microos.testing._daemons import EXECUTABLE
 from tests.support.processes import CLUSTER, Process, Processes, eventually, free_port, persistently

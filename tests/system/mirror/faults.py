@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import microos.blocking
-from microos._kernel.workers.siblings import live_processes
-from microos._node.admin.client import ControlClient
+from microos._admin.control.client import ControlClient
+from microos._hosting.workers.siblings import live_processes
 from tests.support.processes import eventually, persistently, suspend
 
 TIMEOUT = 120.0

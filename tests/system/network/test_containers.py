@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from microos._base import platform
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually
 from tests.support.servers.programs import program
 from tests.system.chaos.isolation import isolated, reason_to_skip

@@ -20,7 +20,7 @@ from typing import TypeVar
 import httpx
 
 import microos.aio
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from tests.support.pairs import judge
 from tests.support.pairs.books import GUEST, PASSWORD, USERS, Books, Customers, now
 from tests.support.processes import free_port

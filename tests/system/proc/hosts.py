@@ -11,7 +11,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually
 from tests.system.proc.machines import HEALTH_CHECK_TIMEOUT, Machine
 

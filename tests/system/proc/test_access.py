@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from microos._admin.control.client import ControlClient
+from microos._admin.operations import operations
 from microos._base.limits import KEY_SIZE
 from microos._base.security.keyring import format_key
 from microos._cli.commands import run
-from microos._node.admin.client import ControlClient
-from microos._node.admin.operations import operations
 from microos.errors import RejectedError, UnauthorizedError
 from tests.support.processes import CLUSTER, Process, Processes
 

@@ -13,7 +13,7 @@ import pytest
 import microos
 from microos import blocking
 from microos._base import platform
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually, free_port
 from tests.support.servers.programs import uwsgi
 from tests.system.proc.hosts import GUNICORN, HOSTS, Shop
@@ -169,7 +169,7 @@ def test_a_worker_says_so_if_others_keep_the_agent_on_their_settings(shop: Shop)
 def test_what_keeps_the_agent_from_starting_is_raised_in_the_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos._node.startup.shared_directory.MEMBER_TIMEOUT", 2 * TIMEOUT)
+    monkeypatch.setattr("microos._hosting.shared_directory.MEMBER_TIMEOUT", 2 * TIMEOUT)
     occupant = microos.Settings.local(bind=f"127.0.0.1:{free_port()}")
     settings = occupant.replace(data_dir=tmp_path, agent=True)
 

@@ -15,6 +15,7 @@ from typing import IO
 
 import pytest
 
+from microos._admin.control.client import ControlClient
 from microos._base import limits
 from microos._base.hashing import label_hash
 from microos._base.security.user_credential import NONCE_SIZE, PROOF_SIZE, UserCredential
@@ -22,7 +23,6 @@ from microos._base.types import BootId
 from microos._kernel.net import wire
 from microos._kernel.net.network import bind_channel
 from microos._kernel.net.wire import Channel
-from microos._node.admin.client import ControlClient
 from microos.errors import LimitError, MicroosError, NoQuorumError, RejectedError
 from tests.support.processes import (
     CLUSTER,

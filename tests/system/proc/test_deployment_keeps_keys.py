@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 DEPLOYMENT = """
 import json, logging, signal, time
 from pathlib import Path
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 
 logging.basicConfig(level="INFO", format="%(levelname)s %(message)s")
 count = int(sys.argv[1])

@@ -21,7 +21,7 @@ from urllib.parse import quote
 import pytest
 
 from microos._base import platform
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from microos.settings._shutdown import DEFAULT_GRACE_PERIOD
 from tests.support.processes import TIMEOUT, eventually, free_port
 from tests.support.servers.programs import uwsgi

@@ -16,8 +16,8 @@ from typing import Any
 import httpx
 import pytest
 
-from microos._kernel.workers.siblings import live_processes
-from microos._node.admin.client import ControlClient
+from microos._admin.control.client import ControlClient
+from microos._hosting.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually, suspend
 from tests.system.proc.machines import HEALTH_CHECK_TIMEOUT, Machine, is_running
 

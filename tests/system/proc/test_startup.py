@@ -63,7 +63,7 @@ def client(single_node: Process) -> Any:
 
 def test_a_connected_client_has_loaded_only_what_it_needs(client: Any) -> None:
     loaded = set(client["when_ready"])
-    unwanted = {f"microos.{name}" for name in (*NOT_FOR_CLIENTS, "http", "_node.web", "log._file")}
+    unwanted = {f"microos.{name}" for name in (*NOT_FOR_CLIENTS, "http", "_admin.web", "log._file")}
     unwanted |= {"asyncio", "cryptography", "encodings.idna", "logging.handlers"}
 
     assert loaded & unwanted == set()

@@ -18,7 +18,7 @@ import pytest
 
 from microos import Settings, blocking
 from microos._base import platform
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from tests.support.processes import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.linux("a fork server")]

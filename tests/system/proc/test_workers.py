@@ -14,7 +14,7 @@ import pytest
 
 import microos
 from microos import blocking
-from microos._node.admin.client import ControlClient
+from microos._admin.control.client import ControlClient
 from tests.support.processes import TIMEOUT, WITHOUT_LINUX, eventually, run_node
 from tests.system.proc.machines import HEALTH_CHECK_TIMEOUT, Machine
 

@@ -22,7 +22,7 @@ from shop.models import Order
 
 import microos
 from microos import log
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from microos.integrations import _frameworks
 from microos.integrations.fastapi import NodeDep, install
 from microos.kv import Bucket

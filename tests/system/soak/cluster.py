@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
+from microos._hosting.workers.siblings import live_processes
 from microos._kernel.net.local import NAME, listener_pid
-from microos._kernel.workers.siblings import live_processes
 from microos.auth import generate_secret
 from microos.errors import MicroosError
 from tests.support import resource_usage as system

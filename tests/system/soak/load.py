@@ -20,7 +20,7 @@ from uuid import uuid4
 
 import msgspec
 
-from microos._node.admin.client import ControlClient
+from microos._admin.control.client import ControlClient
 from tests.system.soak.cluster import CLUSTER, Server, Shop
 from tests.system.soak.records import (
     SHIPPING_TIME,

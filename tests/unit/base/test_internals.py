@@ -18,12 +18,12 @@ import prometheus_client
 import pytest
 import uvicorn
 
-from microos._base import app_server
 from microos._base.internals import run_exit_hooks
 from microos._base.telemetry.metric_registry import prometheus_client_collectors
 from microos._cli import supervisor
+from microos._hosting.companions import runner_user as runner
+from microos._hosting.servers import app_server
 from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
-from microos._node.startup import runner
 from microos.http._requests import _translate_cookies
 
 

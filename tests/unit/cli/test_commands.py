@@ -17,8 +17,8 @@ import trio
 from microos._base import platform
 from microos._kernel.net.system import SystemNetwork
 from microos.router._selection import InstanceSelector
+from tests.unit.admin.nodes import FakeNode, serving
 from tests.unit.cli.commands import MAIN, Ended, microos
-from tests.unit.node.admin.nodes import FakeNode, serving
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 Run = Callable[..., Awaitable[Ended]]

@@ -17,6 +17,8 @@ import click
 import msgspec
 import pytest
 
+from microos._admin.operations import operations
+from microos._admin.parameters import parse_time
 from microos._cli import daemon, logs, recover
 from microos._cli.commands import cli, run
 from microos._cli.derived import LOCAL_COMMANDS
@@ -24,8 +26,6 @@ from microos._cli.groups import summary_of
 from microos._cli.runners import RUNNERS
 from microos._cli.target import CommandTarget, Duration
 from microos._cli.top import format_tables
-from microos._node.admin.operations import operations
-from microos._node.admin.parameters import parse_time
 from microos.errors import RejectedError, UnavailableError
 from microos.log._recent import LogLine
 from tests.support import terminal

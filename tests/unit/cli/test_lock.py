@@ -14,9 +14,9 @@ from typing import Any, cast
 
 import pytest
 
+from microos._admin.control.client import ControlClient
 from microos._cli import lock
 from microos._cli.process_tree import ProcessTree
-from microos._node.admin.client import ControlClient
 from microos.errors import UnavailableError
 from tests.support.admin_messages import Item
 

@@ -12,8 +12,8 @@ from microos._cli.daemon import main
 from microos._cli.secrets import read_secret
 from microos._kernel.net.system import SystemNetwork
 from microos.errors import SettingsError
+from tests.unit.admin.nodes import FakeNode, serving
 from tests.unit.cli.commands import microos
-from tests.unit.node.admin.nodes import FakeNode, serving
 
 A, B = b"a" * 32, b"b" * 32
 

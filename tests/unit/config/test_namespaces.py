@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from microos import LimitError, Settings, blocking
+from microos._admin.operations import operations
 from microos._base.codec import encode
 from microos._cli import completion, target
-from microos._node.admin.operations import operations
 from microos.config import Config
 from microos.config._messages import PutDocument
 from microos.config._state_machine import ConfigStateMachine

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from microos._admin.operations.service_statistics import signature_of
 from microos._endpoints.endpoint import Endpoint
-from microos._node.admin.operations.service_statistics import signature_of
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from fastapi.testclient import TestClient
 
 import microos
 from microos import blocking
-from microos._node.admin.operations import dashboard, operations
+from microos._admin.operations import dashboard, operations
 from microos.http import create_app
 from microos.metrics import _traffic as traffic
 from tests.support.processes import CLUSTER, TIMEOUT, Process, Processes, eventually, free_port

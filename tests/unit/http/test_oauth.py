@@ -26,10 +26,10 @@ from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
+from microos._admin.operations import operations
+from microos._admin.web.responses import RawResponse
 from microos._base.limits import KEY_SIZE
 from microos._base.security.keyring import format_key
-from microos._node.admin.operations import operations
-from microos._node.web.responses import RawResponse
 from microos.auth._guesses import FAILURE_BURST, FAILURE_INTERVAL
 from microos.auth._tokens import challenge_of, claims_of
 from microos.errors import OverloadedError

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from microos._base.limits import NAME_LENGTH
 from microos._base.types import Address
+from microos._hosting.open import opener
 from microos._kernel import port
 from microos._kernel.local_node import LocalNode, open_local_node
 from microos._kernel.net.system import SystemNetwork, source_address
 from microos._kernel.storage.memory import MemoryDisk
-from microos._node.startup.open import opener
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import Settings
 from microos.settings._settings import client_settings, port_ranges

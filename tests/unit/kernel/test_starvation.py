@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from microos._base.types import parse_address
+from microos._hosting.workers.pacing import ReadPacer
 from microos._kernel.membership.health import health_of
 from microos._kernel.net.links import HANDSHAKE_TIMEOUT
-from microos._kernel.workers.pacing import ReadPacer
 from microos._kernel.workers.registry import Registrations
 from microos.gossip.members import MemberState
 from tests.support.simulator.scenario import Cluster, run_cluster

@@ -9,7 +9,7 @@ import trio
 
 import microos
 from microos._base.telemetry.log_record import log_event
-from microos._node.startup.host import make_observer
+from microos._hosting.host import make_observer
 from microos.errors import NoMemberError, NoQuorumError, RemoteError, UncertainError
 from microos.integrations._frameworks import public_response
 from microos.log._repeats import KINDS_MAX, repeats

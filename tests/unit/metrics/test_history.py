@@ -15,12 +15,12 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from microos._admin.cluster_view import TrafficSummary
 from microos._base.limits import SERIES_MAX
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.durations import FACTOR, SpanDurations
 from microos._base.telemetry.metric_registry import NodeRegistry, Registry
 from microos._kernel.kernel import Kernel
-from microos._node.admin.cluster_view import TrafficSummary
 from microos._node.node import Node
 from microos.errors import ConflictError, RejectedError, RemoteError
 from microos.metrics._archive import POINT_BYTES, _merge

@@ -14,7 +14,7 @@ from microos.monitor._reachability import ReachabilityReport
 from microos.monitor._reports import ServiceHealth
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 from microos.monitor._usage import ResourceUsage
-from tests.unit.node.admin.nodes import FakeNode
+from tests.unit.admin.nodes import FakeNode
 
 NOW = 1_000_000.0
 GIB = float(1 << 30)

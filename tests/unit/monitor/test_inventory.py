@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
 from microos._base import limits
-from microos._node.admin.operations import operations
-from microos._node.admin.registry import AdminCaller
 from microos.errors import RejectedError
 from microos.monitor._inventory import (
     RESTART_GRACE,

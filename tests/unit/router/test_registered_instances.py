@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from microos import CircuitOpenError, Service
-from microos._node.admin.cluster_view import TrafficSummary
+from microos._admin.cluster_view import TrafficSummary
 from microos._node.internals import features_of
 from microos.discovery._registration import Registration
 from microos.http import HttpxTransport

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from microos import ConflictError, Service
-from microos._node.admin.operations import operations
-from microos._node.admin.output import to_jsonable
-from microos._node.admin.registry import AdminCaller
+from microos._admin.operations import operations
+from microos._admin.output import to_jsonable
+from microos._admin.registry import AdminCaller
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim

@@ -19,9 +19,9 @@ from pydantic import (
 )
 
 from microos import RejectedError, RemoteError, Service, remote
+from microos._admin.operations.tasks import show
 from microos._base.values import UNTYPED, codec_of
 from microos._base.values.secrets import MASK, add_marker, mask, split_marker
-from microos._node.admin.operations.tasks import show
 from microos._node.internals import features_of
 from tests.support.simulator.scenario import Cluster, run_cluster
 

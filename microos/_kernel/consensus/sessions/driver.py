@@ -30,7 +30,7 @@ The node renews a session early enough to survive a lost message or an election
 (`renewal_interval`), and stops renewing it once no lock has used it for a full TTL. If the node can
 prove that its previous process has exited, opening a new session also ends the sessions of the
 previous process. The member of a shared directory has better proof, and closes the sessions itself
-(`_kernel/workers/sharing.py`).
+(`_hosting/workers/sharing.py`).
 
 A session that its node considers lost may live on in the log, especially after a quorum outage.
 Each holder therefore gives its lease back once its code has ended (`ReplicatedLog.give_back`).

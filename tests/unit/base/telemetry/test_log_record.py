@@ -6,7 +6,7 @@ import pytest
 
 from microos._base.telemetry.log_record import NAMES_MAX, log_event, record_of
 from microos._base.types import Address, BootId, NodeId, Revision
-from microos._node.startup.host import make_observer
+from microos._hosting.host import make_observer
 from microos.gossip.diagnostics import GossipStalled, MemberDied, MemberJoined, MemberReaped
 from microos.raft.diagnostics import ConfigurationChanged
 from microos.raft.entry import Configuration

@@ -12,13 +12,13 @@ from tempfile import TemporaryDirectory
 import pytest
 import trio
 
+from microos._admin.control.client import ControlClient
 from microos._base import platform
 from microos._kernel.net import local
 from microos._kernel.net.local import NAME, LocalSocket, nearby_sockets, socket_in, sockets
 from microos._kernel.net.system import SystemListener, SystemNetwork
-from microos._node.admin.client import ControlClient
 from microos.errors import UnauthorizedError, UnavailableError
-from tests.unit.node.admin.nodes import FakeNode, serving
+from tests.unit.admin.nodes import FakeNode, serving
 
 ADDRESS = "127.0.0.1:7946"
 

@@ -10,8 +10,8 @@ from typing import Any
 import trio
 
 import microos
-from microos._node.admin.operations import operations
-from microos._node.admin.registry import AdminCaller
+from microos._admin.operations import operations
+from microos._admin.registry import AdminCaller
 from microos.errors import UnavailableError, UncertainError
 from tests.support.app import PATIENCE, SETTINGS
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from microos._base.reloading import HELD_SIGNALS, Invocation
-from microos._node.startup.dedicated import declare_dedicated_worker
+from microos._hosting.companions.dedicated import declare_dedicated_worker
+from microos._hosting.servers.reloading import HELD_SIGNALS, Invocation
 from microos.errors import MicroosError
 from microos.integrations.django._node import all_services, project_node
 from microos.integrations.django._project import project_options

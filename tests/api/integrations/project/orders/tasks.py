@@ -152,7 +152,7 @@ class DeclinedError(Exception):
 
 @task
 def describe(*args, **kwargs):
-    is_child = "microos._node.task_process" in sys.modules
+    is_child = "microos._hosting.task_process" in sys.modules
     has_urls = "mysite.urls" in sys.modules
     return {"args": args, "kwargs": kwargs, "is_child": is_child, "urls": has_urls}
 

@@ -5,7 +5,7 @@ from django.core.management import BaseCommand
 from orders.tasks import linger
 
 from microos._base.platform import process_info
-from microos._kernel.workers.siblings import live_processes
+from microos._hosting.workers.siblings import live_processes
 from microos._node.internals import features_of
 from microos.integrations.django import node
 

@@ -1,0 +1,134 @@
+"""Operations that back up a cluster's durable data to the client and restore it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from microos._admin.parameters import HIDDEN
+from microos._admin.registry import AdminCaller, operation
+from microos._base import limits
+from microos._base.security.access import ADMIN, actor, on_behalf_of
+from microos._node.internals import features_of
+from microos.errors import LimitError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+
+
+class BackupOmissions(Struct):
+    """Follows the last piece of the file."""
+
+    omissions: list[str]
+
+
+@operation(
+    "backup",
+    scope=ADMIN,
+    # A stale backup must be possible without a quorum, when no token can be issued. The client has
+    # already authenticated, either with the cluster secret or as the OS user that runs the node.
+    scope_for=lambda given: "" if given.get("stale") is True else ADMIN,
+    mutates=False,
+    binary=True,
+)
+async def backup(
+    node: Node, *, events: bool = False, stale: bool = False, timeout: float
+) -> AsyncIterator[bytes | BackupOmissions]:
+    """Back up the cluster's durable data to a file.
+
+    The command writes a consistent snapshot to FILE, containing the config and its history, the
+    accounts, the policy and the durable buckets. The backup is encrypted if the cluster has a
+    secret. Locks, in-memory buckets, databases and data on external engines aren't included, and
+    the command lists what it has left out.
+
+    Args:
+        events: Include durable events.
+        stale: Back up this node's possibly stale replica, even if the cluster has no quorum.
+
+    Example:
+        microos backup /backups/monday
+    """
+    who = actor.get()
+    if who is not None and node.statistics().leader:
+        who = replace(who, kind="command")  # The cluster can issue tokens, so require one.
+    with on_behalf_of(who):
+        data = await node.backup(events=events, stale=stale, timeout=timeout)
+    for start in range(0, len(data), limits.MIB):
+        yield data[start : start + limits.MIB]
+    yield BackupOmissions(_omissions(node, has_events=events))
+
+
+def _omissions(node: Node, *, has_events: bool) -> list[str]:
+    """Return the data that a backup of this node lacks, each with what to do about it."""
+    features = features_of(node)
+    kernel = features.kernel
+    omissions = ["in-memory buckets and locks"]
+    if not has_events:
+        omissions.append("events, dead letters and consumer offsets; add --events to include them")
+
+    if not kernel.log.is_local:
+        remedy = "an observer lacks them, so back up a voter"
+        omissions.append(f"tasks, schedules and delayed events; {remedy}")
+        if buckets := sorted(features.buckets.durable.declared.names):
+            omissions.append(f"the durable buckets {', '.join(buckets)}; {remedy}")
+
+    remedy = "back them up with that server's own tools"
+    for setting, url, _problem, _age in kernel.engines.report():
+        if setting.startswith("kv."):
+            omissions.append(f"the buckets on {url} ({setting}), even durable ones; {remedy}")
+        elif setting.startswith("event."):
+            omissions.append(f"the events and consumer offsets on {url} ({setting}); {remedy}")
+    services = node.discovery.services()
+    databases = [each.removeprefix("db.") for each in services if each.startswith("db.")]
+    return omissions + [f"the tables of the database {name}; {remedy}" for name in databases]
+
+
+class Restored(Struct):
+    notices: list[str]
+    """What the operator has left to do."""
+
+
+# The backup is uploaded in chunks, so that the node can authorize the client before buffering a
+# large amount of data.
+@operation("restore", scope=ADMIN, confirm="the cluster's current data will be overwritten")
+async def restore(
+    node: Node,
+    *,
+    data: Annotated[bytes, Meta(max_length=limits.MIB), HIDDEN],
+    is_last: Annotated[bool, HIDDEN],
+    allow_unauthenticated: bool = False,
+    caller: AdminCaller,
+) -> Restored:
+    """Restore the cluster's durable data from a backup.
+
+    This replaces the config, accounts, policy and durable buckets with those in FILE, and discards
+    any changes made while the restore is in progress. Locks and in-memory buckets are unaffected,
+    and fencing tokens continue to increase monotonically.
+
+    If all machines were lost, first start a new cluster with the same cluster secret and label,
+    then restore the backup into it. Peerings that the cluster didn't already have are paused until
+    you repeat `microos peering add`, so that a test of the backup can't call production.
+
+    Args:
+        allow_unauthenticated: Accept a backup that isn't encrypted. Someone else could have forged
+            such a file, including its accounts.
+
+    Example:
+        microos restore /backups/monday
+    """
+    if len(caller.upload) + len(data) > 2 * limits.SNAPSHOT_MAX:
+        raise LimitError("the file is too large to be a microos backup")
+    caller.upload += data
+    if not is_last:
+        return Restored([])
+    contents = bytes(caller.upload)
+    caller.upload.clear()
+    await node.restore(
+        contents, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
+    )
+    peerings = features_of(node).peering.state_machine.peerings.values()
+    paused = [each for each in peerings if each.is_paused]
+    return Restored([f"peering {each.name} is down: {each.why_paused()}" for each in paused])

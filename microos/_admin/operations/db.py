@@ -1,0 +1,297 @@
+"""Operations for querying and modifying records in the databases that nodes serve."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+
+import microos.db
+from microos._admin.cluster_view import (
+    CallRates,
+    ClusterView,
+    HealthLevel,
+    Period,
+    rates_of,
+)
+from microos._admin.output import if_empty, json_text, table, value_only
+from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
+from microos._admin.registry import GROUPS, AdminCaller, http_operation, operation
+from microos._base import limits
+from microos.errors import MicroosError
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
+
+GROUPS["db"] = "Query and modify records in the cluster's databases."
+
+
+def _parse_condition(text: str) -> tuple[str, Any]:
+    """Parse FIELD=VALUE. If the value isn't valid JSON, it is treated as a string."""
+    field, value = parse_label(text)
+    try:
+        return field, msgspec.json.decode(value)
+    except msgspec.DecodeError:
+        return field, value
+
+
+Name = Annotated[str, Meta(max_length=limits.SERVICE_NAME_LENGTH), CliSyntax(complete="databases")]
+DatabaseName = Annotated[Name, Meta(min_length=1)]
+TableName = Annotated[DatabaseName, CliSyntax(complete="tables")]
+RecordId = Annotated[str, Meta(min_length=1)]
+Conditions = Annotated[Mapping[str, Any], CliSyntax(metavar="FIELD=VALUE", parse=_parse_condition)]
+
+
+class TableDescription(Struct):
+    table: str
+    fields: Mapping[str, str]
+
+
+class RecordCount(Struct):
+    table: str
+    count: int
+
+
+class RecordWritten(Struct):
+    id: str
+    version: int
+
+
+class RecordDeleted(Struct):
+    id: str
+
+
+class DatabaseDeregistered(Struct):
+    database: str
+
+
+@operation("db", scope="microos:db:read", command=None, show=table("database kind node health"))
+async def databases(node: Node) -> list[microos.db.ServedBy]:
+    """List all databases with the nodes that serve them."""
+    return list(node.db.all())
+
+
+@operation(
+    "db.tables",
+    scope="microos:db:read",
+    http="GET /databases/{database}",
+    resource="db",
+    command=None,
+    show=table("table fields", fields=lambda row: list(map(":".join, row["fields"].items()))),
+)
+async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[TableDescription]:
+    """List the tables of a database with their indexed fields."""
+    fields = await node.db.tables(database, timeout=timeout)
+    return [TableDescription(name, fields[name]) for name in sorted(fields)]
+
+
+@operation(
+    "db.read",
+    scope="microos:db:read",
+    http="GET /databases/{database}/{table}/{id:path}",
+    show=value_only,
+    not_found=if_empty("record {id!r} not found in table {table!r}"),
+    is_traffic=True,
+)
+async def read(
+    node: Node, database: DatabaseName, table: TableName, id: RecordId, *, timeout: float
+) -> microos.db.Record[Any] | None:
+    """Print a record as JSON.
+
+    With --json, the output includes the record's version and timestamps. The exit code is 1 if the
+    record doesn't exist.
+
+    Example:
+        microos db read shop orders o-1
+    """
+    return await node.db.table(table, database=database).read(id, timeout=timeout)
+
+
+@operation(
+    "db.search",
+    scope="microos:db:read",
+    show=lambda record, _: [f"{record['id']} {json_text(record['value'])}"],
+)
+async def search(
+    node: Node,
+    database: DatabaseName,
+    table: TableName,
+    where: Conditions = {},
+    *,
+    order_by: Annotated[str, CliSyntax(metavar="FIELD")] = "",
+    reverse: bool = False,
+    limit: Annotated[int, Meta(ge=1)] = 10,
+    timeout: float,
+) -> AsyncIterator[microos.db.Record[Any]]:
+    """Print the records that match all conditions.
+
+    A FIELD may have the suffix __in, __prefix, __lt, __lte, __gt or __gte. Enclose numeric strings
+    in double quotes.
+
+    Args:
+        order_by: Sort by this field. Default: the record ID.
+        reverse: Sort in descending order.
+        limit: The maximum number of records to print.
+
+    Examples:
+        microos db search shop orders customer=ann total__gte=10
+        microos db search shop orders 'customer__in=["ann", "bob"]'
+        microos db search shop orders 'zip="1010"' --order-by total
+    """
+    handle = node.db.table(table, database=database)
+
+    # `limit` may exceed the size of a page. An empty cursor starts at the first record.
+    remaining = limit
+    after = ""
+    while remaining > 0:
+        size = min(remaining, limits.DB_PAGE_MAX)
+        page = await handle.search(
+            order_by=order_by, reverse=reverse, limit=size, after=after, timeout=timeout, **where
+        )
+        for record in page:
+            yield record
+        remaining -= len(page)
+        after = page.next
+        if not after:  # That was the last page.
+            return
+
+
+@operation("db.count", scope="microos:db:read", show="{count}")
+async def count(
+    node: Node, database: DatabaseName, table: TableName, where: Conditions = {}, *, timeout: float
+) -> RecordCount:
+    """Count the records that match all conditions.
+
+    Conditions have the same syntax as in `microos db search`.
+
+    Example:
+        microos db count shop orders customer=ann
+    """
+    handle = node.db.table(table, database=database)
+    return RecordCount(table, await handle.count(timeout=timeout, **where))
+
+
+@operation(
+    "db.put",
+    scope="microos:db:write",
+    http="PUT /databases/{database}/{table}/{id:path}",
+    show="{table} {id} is at version {version}",
+    encodes=("value", "json"),
+    is_traffic=True,
+)
+async def put(
+    node: Node,
+    database: DatabaseName,
+    table: TableName,
+    id: RecordId,
+    value: Json,
+    *,
+    ttl: Ttl | None = None,
+    if_version: Version | None = None,
+    timeout: float,
+) -> RecordWritten:
+    """Create or replace a record.
+
+    VALUE is JSON. An application must already have created the table.
+
+    Args:
+        ttl: Delete the record after this duration. Default: never.
+        if_version: Write only if the record is at this version; 0 means that it must not exist.
+
+    Example:
+        microos db put shop orders o-1 '{"customer": "ann", "total": 12}'
+    """
+    handle = node.db.table(table, database=database)
+    version = await handle.put(id, value, if_version=if_version, ttl=ttl, timeout=timeout)
+    return RecordWritten(id, version)
+
+
+@operation(
+    "db.delete",
+    scope="microos:db:write",
+    http="DELETE /databases/{database}/{table}/{id:path}",
+    confirm="record {id} will be deleted from {table}",
+    show="{table} {id} deleted",
+    is_traffic=True,
+)
+async def delete(
+    node: Node,
+    database: DatabaseName,
+    table: TableName,
+    id: RecordId,
+    *,
+    if_version: Version | None = None,
+    timeout: float,
+) -> RecordDeleted:
+    """Delete a record.
+
+    Deleting a record that doesn't exist isn't an error.
+
+    Args:
+        if_version: Delete only if the record is at this version; 0 means that it must not exist.
+    """
+    await node.db.table(table, database=database).delete(id, if_version=if_version, timeout=timeout)
+    return RecordDeleted(id)
+
+
+@operation(
+    "db.deregister",
+    scope="microos:db:write",
+    confirm="the name {database} will be released for reuse by another database",
+    show="database {database} deregistered",
+)
+async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseDeregistered:
+    """Release the name of a database that has been lost.
+
+    The cluster binds each name to one database, and rejects attempts to serve a different database
+    under the same name. This command removes the binding, so that the name DATABASE can be reused.
+    If you have the scope `microos:monitor:write`, it also stops listing the database as down.
+    """
+    await node.db.deregister(database, timeout=timeout)
+    with suppress(MicroosError):  # It isn't listed, or else `doctor` says how to forget it.
+        await node.monitor.forget_service(f"db.{database}", timeout=timeout)
+    return DatabaseDeregistered(database)
+
+
+class DatabaseTraffic(CallRates):
+    name: str
+    kind: str
+    health: HealthLevel
+    nodes: list[microos.db.ServedBy]
+
+
+@http_operation("db.traffic", "GET /databases", scope="microos:db:read", resource="db")
+async def list_traffic(
+    node: Node, span: Period = 900, *, caller: AdminCaller
+) -> list[DatabaseTraffic]:
+    """Return the health and traffic of every database."""
+    cluster = await ClusterView.with_traffic(caller, span)
+    servers = node.db.all()
+    rows = []
+    for name in sorted({each.database for each in servers}):
+        nodes = [each for each in servers if each.database == name]
+        rates = rates_of(cluster.traffic.of_service(f"db.{name}"))
+        health = cluster.health(f"db.{name}")
+        rows.append(DatabaseTraffic(*rates, name, nodes[0].kind, health, nodes))
+    return rows
+
+
+class RecordPage(Struct):
+    records: list[microos.db.Record[Any]]
+    next: str
+    """The `after` value for the next page, or an empty string if this is the last page."""
+
+
+@http_operation(
+    "db.page", "GET /databases/{database}/{table}", scope="microos:db:read", resource="db.search"
+)
+async def read_page(
+    node: Node, database: DatabaseName, table: TableName, after: str = "", *, timeout: float
+) -> RecordPage:
+    """Return up to 50 records from a table, ordered by ID."""
+    handle = node.db.table(table, database=database)
+    page = await handle.search(limit=PAGE_SIZE, after=after, timeout=timeout)
+    return RecordPage(list(page), page.next)

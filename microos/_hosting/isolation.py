@@ -1,0 +1,106 @@
+"""Keeps the nodes that a test opens out of the cluster of an application that is running.
+
+A developer's shell exports MICROOS_DATA_DIR, and the project has a `microos.toml`, so a test that
+starts the application would join the development server, or production. In a process that is
+running tests, a setting that leads to a cluster is therefore ignored if its value was inherited.
+Whatever the test sets up itself still applies: arguments, variables, files and subprocesses.
+
+The environment is left as it is, and so are the servers that a test starts as subprocesses.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from microos._base import platform
+from microos._base.fields import FieldValidationError, convert_field, setting_types
+from microos._base.test_runs import RunOrigin, current_test_run
+from microos.settings import Settings
+from microos.settings._sources import DEFAULT_FILE, read_environment, read_file
+
+LEADS_TO_A_CLUSTER = (
+    *("node", "seeds", "data_dir"),
+    # These only make sense together with the above, or would compete for the application's port.
+    *("client", "bootstrap", "bootstrap_expect", "bind", "advertise"),
+)
+
+_TYPES = setting_types(Settings)
+
+
+def without_application(settings: Settings, keep: Collection[str] = ()) -> Settings:
+    """Return the settings unchanged or, in a test, without those that lead to an application.
+
+    Args:
+        keep: The settings that were passed as arguments.
+    """
+    run = current_test_run()
+    if run is None:
+        return settings
+
+    ignored = {name for name in _inherited(settings, run) if name not in keep}
+
+    # A path may lead to the application without being inherited, for example if it is written in
+    # the source code. If the directory is in use, we therefore go by who is using it.
+    user_pids = set() if settings.data_dir is None else _users_of(settings.data_dir)
+    if not user_pids:
+        return _reset(settings, ignored)
+    if all(is_part_of(run, pid) for pid in user_pids):
+        return _reset(settings, ignored - {"data_dir"})
+    return _reset(settings, ignored | {"data_dir"})
+
+
+def _reset(settings: Settings, ignored: set[str]) -> Settings:
+    """Return the settings with the ignored ones at their defaults, and their dependents relaxed."""
+    defaults = Settings()
+    changes: dict[str, Any] = {name: getattr(defaults, name) for name in sorted(ignored)}
+    if "data_dir" in ignored:
+        changes["kv"] = {"require_data_dir": False}  # The application may use durable buckets.
+    if "seeds" in ignored:
+        changes["raft"] = {"observer": False}  # An observer can't create a cluster of its own.
+    return settings.replace(**changes)
+
+
+def is_part_of(run: RunOrigin, pid: int) -> bool:
+    """Return whether a process is the test runner, or one of its descendants."""
+    while pid != run.pid:
+        process = platform.process_info(pid) if pid > 1 else None
+        if process is None:
+            return False
+        pid = process.parent_pid
+    return True
+
+
+def _inherited(settings: Settings, run: RunOrigin) -> list[str]:
+    """Return the settings that have the value with which this process was started.
+
+    Values are compared, because the application may have loaded its settings on import, before any
+    test was running.
+    """
+    errors: list[str] = []  # `Settings.load` reports them.
+    sources = [read_environment(run.environment, _TYPES)]
+    if os.path.isfile(DEFAULT_FILE) and DEFAULT_FILE.stat().st_mtime < run.time:
+        sources.append(read_file(None, errors))
+    inherited = []
+    for source in sources:
+        for name in source.keys() & LEADS_TO_A_CLUSTER:
+            with suppress(FieldValidationError):
+                if convert_field(name, _TYPES[name], source[name]) == getattr(settings, name):
+                    inherited.append(name)
+    return inherited
+
+
+def _users_of(directory: Path) -> set[int]:
+    from microos._hosting.workers.siblings import live_processes
+    from microos._kernel.net.local import NAME, listener_pid
+
+    # An agent may have outlived its parent, so it only counts if it is alone.
+    live = live_processes(directory)
+    users = {each.pid for each in live if not each.is_companion} or {each.pid for each in live}
+    if users:
+        return users
+    daemon_pid = listener_pid(directory / NAME)
+    return {daemon_pid} if daemon_pid else set()
