@@ -3,7 +3,7 @@
     @operation("kv.put", scope="microos:kv:write", show="{key} is at version {version}")
     async def put(node: Node, bucket: Bucket, key: Key, value: Json, *, timeout: float) -> Written:
 
-                  ┌─▶ command line (`_cli/derived.py`) ─▶ control socket (`server.py`) ─┐
+                  ┌─▶ command line (`_cli/derived.py`) ─▶ control socket (`control/`) ──┐
     declaration ──┤                                                                     ├─▶ invoke
                   └─▶ HTTP route and OpenAPI schema, if it declares `http` ─────────────┘
 

@@ -1,9 +1,9 @@
 """The `microos` command, which can administer a cluster through any of its nodes.
 
-It uses a blocking socket (`_admin/control/client.py`) and never imports trio, so a command's run time
-is dominated by interpreter startup and a single round trip. Most commands are derived from the
-admin operations in `_admin/operations/`. This package implements only the commands that need
-custom client-side logic.
+It uses a blocking socket (`_admin/control/client.py`) and never imports trio, so a command's run
+time is dominated by interpreter startup and a single round trip. Most commands are derived from the
+admin operations in `_admin/operations/`. This package implements only the commands that need custom
+client-side logic.
 """
 
 from __future__ import annotations

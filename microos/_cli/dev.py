@@ -42,7 +42,8 @@ from microos._cli.exits import USAGE, report_error
 from microos._cli.importing import split_target
 from microos._cli.run import WORKERS_MAX, ServiceProcess
 from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exit, exit_soon
-from microos._hosting.servers.app_server import AppServer, declare_server
+from microos._hosting.servers.app_server import AppServer
+from microos._hosting.servers.detection import declare_server
 from microos._kernel.net.local import DEV_ADDRESS_FILE
 from microos.auth._new_secret import generate_secret
 from microos.errors import MicroosError, SettingsError, UnavailableError

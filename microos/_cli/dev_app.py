@@ -21,7 +21,7 @@ from microos._base.extras import missing_extra
 from microos._cli.importing import TargetImportError, format_failure, import_target
 from microos._cli.signals import STOP_SIGNALS, signal_handlers
 from microos._cli.supervisor import WorkerLink
-from microos._hosting.servers.app_server import postponing_worker_calls
+from microos._hosting.servers.hooks import postponing_worker_calls
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.errors import SettingsError
 from microos.settings import Settings

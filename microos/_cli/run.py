@@ -38,7 +38,8 @@ from microos._cli.supervisor import (
     describe_exit,
     exit_soon,
 )
-from microos._hosting.servers.app_server import AppServer, declare_server
+from microos._hosting.servers.app_server import AppServer
+from microos._hosting.servers.detection import declare_server
 from microos._hosting.servers.reloading import HELD_SIGNALS, Invocation
 from microos._node.internals import features_of, wait_running
 from microos.errors import MicroosError, SettingsError

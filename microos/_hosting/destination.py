@@ -25,7 +25,7 @@ from pathlib import Path
 from microos._base.test_runs import current_test_run
 from microos._base.types import is_loopback_host, parse_address
 from microos._hosting.isolation import without_application
-from microos._hosting.servers.app_server import is_serving_web
+from microos._hosting.servers.detection import is_serving_web
 from microos.errors import SettingsError
 from microos.settings import Settings
 from microos.settings._settings import port_ranges

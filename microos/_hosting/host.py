@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from microos._admin.attach import attach_admin
 from microos._base import forks, platform
 from microos._base.clock import SystemClock, next_second
 from microos._base.security.access import POLICY_LOAD_TIMEOUT
@@ -97,7 +98,7 @@ class NodePlan:
     is_application: Callable[[], bool] = lambda: True
     """Returns whether this is an application or a daemon, or uses an application's directory."""
     wants_runner: bool = False
-    """Whether the process has `def` tasks that should outlive it (`runner.py`)."""
+    """Whether the process has `def` tasks that should outlive it (`task_runner.py`)."""
 
     # Joining the cluster.
     join_timeout: float
@@ -156,6 +157,7 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
             plan.services,
             plan.middleware,
             make_adapter,
+            attach_admin=attach_admin,
             stops_gracefully=True,
             has_socket=True,
             role=plan.role,

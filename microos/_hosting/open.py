@@ -4,9 +4,9 @@
    thread. With asyncio or threads, the rest runs in a new one (`_kernel/execution/portal/`).
 2. `_open` finds the node's place: it asks a local node for its address, joins the processes that
    share a directory (`shared_directory.py`), or locks the directory for itself.
-3. `run_on_this_machine` (`host.py`) builds the node (`build.py`), waits for it to join, and makes
-   it the process's `current_node()`.
-4. A server's worker leaves its `def` tasks to a task runner (`runner.py`).
+3. `run_on_this_machine` (`host.py`) builds the node (`_node/startup/build.py`), waits for it to
+   join, and makes it the process's `current_node()`.
+4. A server's worker leaves its `def` tasks to a task runner (`companions/runner_user.py`).
 
 When the block exits, the steps are undone in reverse order.
 """
@@ -37,7 +37,8 @@ from microos._hosting.destination import Destination, application_check, find_cl
 from microos._hosting.host import NodePlan, make_observer, run_on_this_machine
 from microos._hosting.isolation import without_application
 from microos._hosting.servers.app_name import web_application_name
-from microos._hosting.servers.app_server import AppServer, current_server, current_web_server
+from microos._hosting.servers.app_server import AppServer
+from microos._hosting.servers.detection import current_server, current_web_server
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.execution.portal.front_ends import (
     AdapterFactory,

@@ -28,7 +28,7 @@ from microos._base.version import microos_version
 from microos._hosting.companions.agent import agent_of
 from microos._hosting.companions.companion import Companion, kill_if_hung
 from microos._hosting.host import NodePlan
-from microos._hosting.servers import app_server
+from microos._hosting.servers import stopping
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.workers.sharing import POLL_INTERVAL, may_start_agent
 from microos._hosting.workers.siblings import (
@@ -303,7 +303,7 @@ async def _wait_for_member(
             others = await registry.read()
             if others.has_left_during(registry.own.server):  # Through `microos leave`.
                 if registry.own.is_supervised:
-                    app_server.stop_server()  # It would keep replacing this worker.
+                    stopping.stop_server()  # It would keep replacing this worker.
                 raise UnavailableError(
                     f"the node in {registry.directory} has left its cluster; to join again, stop "
                     "this application and start it anew",

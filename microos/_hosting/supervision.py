@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from microos._base.telemetry.log_record import record
-from microos._hosting.servers import app_server
+from microos._hosting.servers import gunicorn, stopping
 from microos._hosting.servers.app_server import AppServer
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.kernel import Kernel
@@ -38,7 +38,7 @@ DRAIN_PATIENCE = 0.5
 async def keep_the_site_up() -> None:
     """Have a new worker serve while this one finishes its own tasks, during the shutdown."""
     await trio.sleep(DRAIN_PATIENCE)
-    with app_server.replacement_running():
+    with gunicorn.replacement_running():
         await trio.sleep_forever()
 
 
@@ -118,6 +118,6 @@ async def _stop_server_after_leaving(
 ) -> None:
     await kernel.shutdown.leave_confirmed.wait()
     # Stop the whole server, because a new worker would join the cluster again.
-    if not app_server.stop_server():
+    if not stopping.stop_server():
         replacement.schedule("the node has left the cluster, but no server can be told to stop")
     watch_scope.cancel()

@@ -3,8 +3,8 @@
     gunicorn ── workers ┄┄ their registrations ┄┄▶ runner ── fork server ── keepers ── children
 
 It is a client with a task worker and no services, and stands in for the workers that name it
-(`startup/runner.py`). It takes tasks only while there is such a worker, and with the best of their
-standings. Whatever it has taken, it finishes: only a stopping server sets a deadline.
+(`companions/runner_user.py`). It takes tasks only while there is such a worker, and with the best
+of their standings. Whatever it has taken, it finishes: only a stopping server sets a deadline.
 """
 
 from __future__ import annotations

@@ -1,10 +1,15 @@
-"""A whole node: the `Node` class (`node.py`), and the features that it builds on a kernel.
+"""A whole node: the `Node` class, and the features that it builds on a kernel.
+
+It knows neither its operators (`_admin/`) nor the process that it lives in (`_hosting/`).
 
 | Module | What it holds |
 |---|---|
-| `admin/` | The operations behind the CLI and the HTTP API, and the control socket. |
-| `web/` | Those operations over HTTP, and the web console. |
-| `startup/` | Opening, supervising and recovering a node. |
-| `task_process.py` | The child process that runs `def` tasks. |
-| `task_runner.py` | The parent of those children, for workers that come and go. |
+| `startup/` | Building and running a node in any runtime, and recovering a cluster. |
+| `node.py` | `Node`, through which an application uses the cluster. |
+| `features.py` | Builds the features, in dependency order. |
+| `internals.py` | The way from a `Node` to those features, for the layers above. |
+| `calls.py` | Starts the calls that an application makes. |
+| `node_service.py` | The built-in `microos` service. |
+| `backup.py` | Backing up and restoring a cluster's data. |
+| `mailboxes.py` | The queues and groups behind the Channels layer. |
 """

@@ -1,44 +1,39 @@
 """Measures how long a web request has waited before the application saw it.
 
 The kernel knows when a TCP connection last received data, and whether its peer has hung up. Neither
-WSGI nor ASGI passes on the socket, so each server needs its own way to find it. A proxy can also
-say when it received the request, in `X-Request-Start`. With neither, the wait is unknown.
+WSGI nor ASGI passes on the socket, so each server needs its own way to find it
+(`_hosting/servers/`). A proxy can also say when it received the request, in `X-Request-Start`. With
+neither, the wait is unknown.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
-import sys
 from collections.abc import Callable, MutableMapping
 from math import inf
 from typing import Any
 
-from microos._base.internals import read_internal
 from microos._base.platform import tcp_silence
 from microos._base.security.web_request import WebRequest
+from microos._hosting.servers import gunicorn, uvicorn, uwsgi
 from microos.http._listen_queue import HARMLESS_WAIT, Wait
 
 _SOCKET_KEY = "microos.socket"
-
-_EFFECT = "requests that have waited in the listen queue aren't shed"
 
 
 def socket_of(request: MutableMapping[str, Any]) -> Any:
     """Return the socket of the request that we are serving, or None if the server hides it."""
     if "wsgi.version" not in request:
-        is_known_server = "uvicorn" in sys.modules or "gunicorn" in sys.modules
+        is_known_server = uvicorn.is_loaded() or gunicorn.is_loaded()
         if is_known_server and _SOCKET_KEY not in request:
             request[_SOCKET_KEY] = _asgi_socket(request)  # Another task may ask again.
         return request.get(_SOCKET_KEY)
-    if "uwsgi.version" in request:
-        return _BorrowedSocket(fileno=sys.modules["uwsgi"].connection_fd())
-    return request.get("gunicorn.socket") or request.get("werkzeug.socket")
-
-
-class _BorrowedSocket(socket.socket):
-    def __del__(self) -> None:
-        self.detach()  # The server closes it.
+    return (
+        uwsgi.wsgi_socket(request)
+        or gunicorn.wsgi_socket(request)
+        or request.get("werkzeug.socket")
+    )
 
 
 def wait_in_kernel(connection: socket.socket) -> Wait | None:
@@ -63,17 +58,7 @@ def _asgi_socket(scope: WebRequest) -> Any:
         frame = asyncio.current_task().get_coro().cr_frame  # type: ignore[union-attr]
     except (RuntimeError, AttributeError):  # This isn't asyncio, or not a native coroutine.
         return None
-    module = frame.f_globals.get("__name__", "")
-    if not module.startswith(("uvicorn.protocols.http", "gunicorn.asgi.protocol")):
-        return None
-
-    server, variables = module.partition(".")[0], frame.f_locals
-    owner = variables.get("self")
-    served = variables.get("scope") or getattr(owner, "scope", scope)
-    if served.get("server") is not scope.get("server"):
-        return None  # A handler is calling an application in its own process, which had no wait.
-    transport = read_internal(owner, "transport", None, project=server, effect=_EFFECT)
-    return None if transport is None else transport.get_extra_info("socket")
+    return uvicorn.asgi_socket(frame, scope) or gunicorn.asgi_socket(frame, scope)
 
 
 class ProxyClock:

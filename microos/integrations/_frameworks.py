@@ -1,9 +1,10 @@
 """What the web framework integrations share: error responses, and finding the process's node.
 
-An application's responses use the status codes of the HTTP API (`_admin/web/responses.py`), but they
-are read by the public rather than by operators, and the application's own code chose what to call.
-Only a rejection therefore reveals its message, and a missing service is a server error, not a 404.
-An error's fields are never shown, because a service that adds one can't know who visits the site.
+An application's responses use the status codes of the HTTP API (`_admin/web/responses.py`), but
+they are read by the public rather than by operators, and the application's own code chose what to
+call. Only a rejection therefore reveals its message, and a missing service is a server error, not a
+404. An error's fields are never shown, because a service that adds one can't know who visits the
+site.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from starlette.types import Message, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
 from microos._base.values import codec_of
-from microos._hosting.servers import app_server
+from microos._hosting.servers import uvicorn
 from microos.event import MessageReader
 
 _SHUTDOWN_POLL_INTERVAL = 0.25
@@ -118,7 +118,7 @@ class EventStreams:
     def add(self, send: Send) -> _EventStream:
         """Take over a response that has just started."""
         stream = _EventStream(send)
-        if app_server.is_uvicorn():
+        if uvicorn.is_serving():
             self._streams.add(stream)
             if self._watcher is None or self._watcher.done():
                 self._watcher = asyncio.create_task(self._watch())
@@ -130,7 +130,7 @@ class EventStreams:
     async def _watch(self) -> None:
         while self._streams:
             await asyncio.sleep(_SHUTDOWN_POLL_INTERVAL)
-            if app_server.has_stopped_listening():
+            if uvicorn.has_stopped_listening():
                 for stream in self._streams:
                     stream.end()
 

@@ -10,8 +10,9 @@ from microos import blocking
 from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._base.test_runs import current_test_run
-from microos._hosting.servers import app_server
+from microos._hosting.servers import gunicorn, hooks
 from microos._hosting.servers.app_name import declare_web_application
+from microos._hosting.servers.app_origin import origin_of_app
 from microos._kernel.execution.current_node import nodes, using_node
 from microos._kernel.workers.secret_keys import declare_secret_keys
 from microos.errors import MicroosError
@@ -23,7 +24,7 @@ from microos.integrations._frameworks import (
 )
 from microos.integrations._limits_uri import register_limits_storage
 from microos.service._service import Service
-from microos.task._context import TaskContext, origin_of_app, task_contexts
+from microos.task._context import TaskContext, task_contexts
 from microos.trace._web import WsgiTracingMiddleware
 
 try:
@@ -125,11 +126,11 @@ class Microos:
         traced = _with_tracing(app.wsgi_app)
         hosted = self._with_node(self._with_shedding(app, traced))
         app.wsgi_app = WsgiHealthMiddleware(hosted, self.node)  # type: ignore[method-assign, assignment]
-        app_server.call_when_worker_has_loaded(self._start_worker)
+        hooks.call_when_worker_has_loaded(self._start_worker)
 
     def _start_worker(self) -> None:
         """Open the node before any request, because even an idle worker looks after the agent."""
-        app_server.call_when_worker_exits(self.node.close)
+        gunicorn.call_when_worker_exits(self.node.close)
         self._open_once_per_process()
 
     def _with_node(self, inner: _WsgiApp) -> _WsgiApp:

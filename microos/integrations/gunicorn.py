@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 
 from microos._base.exports import dir_of_exports
-from microos._hosting.servers.app_server import call_when_worker_exits
+from microos._hosting.servers.gunicorn import call_when_worker_exits
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.integrations._frameworks import open_if_available, process_node
 

@@ -25,7 +25,7 @@ from microos._base.exports import dir_of_exports
 from microos._base.extras import missing_extra
 from microos._base.telemetry.span_recorder import internal_work
 from microos._hosting.open import open as open_under_trio
-from microos._hosting.servers import app_server
+from microos._hosting.servers import stopping
 from microos._hosting.servers.app_name import declare_web_application
 from microos._hosting.supervision import supervise
 from microos._kernel.execution.current_node import hosting_node, using_node
@@ -116,7 +116,7 @@ class _Installation:
         open_node = open_under_trio if trio.lowlevel.in_trio_run() else aio.open
         async with open_node(*self._services, **self._options) as node:
             self._app.state.microos = self.node = node
-            supervise(node, app_server.fail_worker)
+            supervise(node, stopping.fail_worker)
             try:
                 with using_node(node):
                     async with self._original_lifespan(started) as state:

@@ -3,13 +3,13 @@
     started on demand ─▶ busy ◀─▶ idle ─▶ retired: too old, too large, or idle for too long
                            └─▶ interrupted, then killed: at the timeout, or by `stop`
 
-The worker limits how many attempts run at once (`_slots.py`), so the pool doesn't need a
-size of its own. `_launcher.py` creates the children, whose program is `_hosting/task_process.py`. Each
-has a keeper (`_keeper.py`), which kills it with all of its descendants, also if the parent dies.
+The worker limits how many attempts run at once (`_slots.py`), so the pool doesn't need a size of
+its own. `_launcher.py` creates the children, whose program is `_hosting/task_process.py`. Each has
+a keeper (`_keeper.py`), which kills it with all of its descendants, also if the parent dies.
 
 A task may hold locks through its child's own node. The parent frees them when the child dies, and
 lists them in its registration in case both die. The child keeps that registration locked, so that
-no sibling worker frees its task or its locks while it is still dying (`_kernel/workers/`).
+no sibling worker frees its task or its locks while it is still dying (`_hosting/workers/`).
 
 The pools of the standard library, loky and pebble don't fit: they either can't kill a single task,
 or have no channel through which a running task reports its logs and its progress.

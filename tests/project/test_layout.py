@@ -28,7 +28,8 @@ MODULES = sorted(p for p in ROOT.rglob("*.py") if p != ROOT / "__init__.py")
 NESTED_UNITS = {
     *("_base/security", "_base/telemetry", "_base/values"),
     *("_kernel/execution", "_kernel/net", "_kernel/storage"),
-    *("_admin", "_node/startup", "_node/task_process", "_node/task_runner", "_admin/web"),
+    *("_admin/console", "_admin/web", "_node/startup"),
+    *("_hosting/servers", "_hosting/task_process", "_hosting/task_runner"),
 }
 
 # The tests share the parsed modules, so they have to run in the same process.
@@ -180,6 +181,48 @@ def test_platform_differences_are_confined_to_one_module() -> None:
 
     assert found.pop("microos._base.platform")
     assert {name: uses for name, uses in found.items() if uses} == {}, "use _base/platform.py"
+
+
+# For each server, the attributes that no other object has.
+SERVER_ATTRIBUTES = {
+    "gunicorn": "cfg load_wsgi max_requests ppid",
+    "uvicorn": "_captured_signals callback_notify limit_max_requests server_state should_exit",
+    "uwsgi": "connection_fd masterpid post_fork_hook started_on",
+}
+
+# The modules that name a server without living in it.
+OTHER_USES_OF_SERVERS = {
+    "gunicorn": {
+        "_base/exports.py",  # the name of our integration
+        "log/_output.py",  # the names of its loggers
+    },
+    "uvicorn": {
+        *("_cli/dev_app.py", "http/_server.py"),  # They run it themselves.
+        *("_cli/dev.py", "log/_output.py"),  # the names of its loggers
+        "http/_peering.py",  # the name of a missing distribution
+    },
+    "uwsgi": set(),
+}
+
+
+@pytest.mark.parametrize("server", SERVER_ATTRIBUTES)
+def test_the_internals_of_a_server_are_confined_to_its_module(server: str) -> None:
+    # We reach a server through `sys.modules`, frames and WSGI keys, which all take its name.
+    dotted_name = re.compile(rf"{server}(decorators)?(\.[\w.]*)?")
+    attributes = SERVER_ATTRIBUTES[server].split()
+
+    def uses_server(path: Path) -> bool:
+        nodes = nodes_of(path)
+        names = [
+            *imports(path),
+            *(node.attr for node in nodes if isinstance(node, ast.Attribute)),
+            *(str(node.value) for node in nodes if isinstance(node, ast.Constant)),
+        ]
+        return any(name in attributes or dotted_name.fullmatch(name) for name in names)
+
+    found = {str(path.relative_to(ROOT)) for path in MODULES if uses_server(path)}
+
+    assert found == {f"_hosting/servers/{server}.py", *OTHER_USES_OF_SERVERS[server]}
 
 
 def test_file_names_differ_in_more_than_case() -> None:

@@ -18,7 +18,7 @@ PARTS = {
         "system/test_starting_in_an_outage.py",
     ),
     "hosting": (
-        *("unit/node", "unit/cli", "unit/http"),
+        *("unit/hosting", "unit/admin", "unit/node", "unit/cli", "unit/http"),
         *("api/integrations", "api/examples", "system/proc", "system/mirror", "project"),
     ),
     "operations": (

@@ -1,4 +1,4 @@
-"""Serves the web console: one page, and the static files in `console/` that it loads.
+"""Serves the web console: one page, and the static files in `static/` that it loads.
 
     /                        the page, which browsers revalidate on every visit
     /console/DIGEST/FILE     its modules and styles, which browsers cache forever
@@ -57,7 +57,7 @@ class Console:
 
     @cached_property
     def _files(self) -> dict[str, bytes]:
-        folder = resources.files("microos._admin.web") / "console"
+        folder = resources.files("microos._admin.console") / "static"
         return dict(sorted(_read_files(folder)))
 
     @cached_property

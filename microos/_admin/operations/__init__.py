@@ -1,4 +1,4 @@
-"""The admin operations, one module per topic. `registry.py` explains how to declare one."""
+"""The admin operations, one module per topic. `_admin/registry.py` explains how to declare one."""
 
 from collections.abc import Mapping
 

@@ -45,7 +45,11 @@ BOOTSTRAP = (
     "import gc, pickle, sys; gc.disable(); sys.path[:] = pickle.load(sys.stdin.buffer); "
     "from microos._hosting.companions.companion import main; main()"
 )
-"""The companion's program. Its arguments are its name, the application, and its lock."""
+"""The companion's program. Its arguments are its name, the application, and its lock.
+
+A worker runs this with whichever release is installed by then. If this module moves, the older
+workers get an import error instead of the advice in `receive_main`.
+"""
 
 START_TIMEOUT = 300
 """Seconds after which a companion that hangs while starting is killed, to free its lock."""

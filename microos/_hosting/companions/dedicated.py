@@ -3,9 +3,10 @@
     worker ── template ── runner ── fork server ── keepers ── children
 
 Like a web server's worker, it leaves its data to the agent and its `def` tasks to a task runner, so
-that both survive a reload (`_hosting/servers/reloading.py`). That runner needn't import the application again.
-The worker can't fork it, because its node has threads by the time it needs one, or another after a
-crash. It therefore forks a *template* first, which does nothing but fork runners.
+that both survive a reload (`_hosting/servers/reloading.py`). That runner needn't import the
+application again. The worker can't fork it, because its node has threads by the time it needs one,
+or another after a crash. It therefore forks a *template* first, which does nothing but fork
+runners.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from collections.abc import Callable
 from microos._base import platform
 from microos._base.forks import close_in_children
 from microos._hosting.companions.companion import run_companion
-from microos._hosting.servers.app_server import AppServer, declare_server
+from microos._hosting.servers.app_server import AppServer
+from microos._hosting.servers.detection import declare_server
 from microos.log._handlers import share_log_files
 from microos.log._output import pause_logging, resume_logging
 from microos.task._fork_server import obstacle_to_forking, serve_forks

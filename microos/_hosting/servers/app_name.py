@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from traceback import walk_stack
 
-from microos._hosting.servers.app_server import current_server
+from microos._hosting.servers.detection import current_server
 
 GENERIC_NAMES = {
     *("app", "application", "asgi", "extensions", "fastapi", "main", "run", "server", "wsgi"),

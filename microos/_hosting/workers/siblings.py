@@ -39,6 +39,7 @@ import trio
 
 from microos._base import platform
 from microos._base.forks import close_in_children
+from microos._hosting.servers import gunicorn
 from microos._kernel.net.local import WORKERS_DIRECTORY, private_directory, registration_files
 from microos._kernel.storage.system import DiskThread, SystemDisk, lock_fingerprint
 from microos._kernel.workers.registry import Registrations, WorkerRegistration, WorkerRegistry
@@ -395,7 +396,7 @@ def parent_server() -> int | None:
         return None
     # A daemonized process is also forked, but is reparented to init, so check that the parent is
     # running the same executable.
-    if _shares_executable_with_parent(own) or "gunicorn.arbiter" in sys.modules:
+    if _shares_executable_with_parent(own) or gunicorn.has_loaded_master():
         return own.parent_pid
     return None
 

@@ -1,1 +1,5 @@
-"""Lets the worker processes of one application act as one member."""
+"""What the features may know about the processes that share a data directory.
+
+`registry.py` is the interface to their registrations, and `secret_keys.py` compares their web
+frameworks' keys. `_hosting/workers/` implements the former, and passes it in with the `Runtime`.
+"""

@@ -1,6 +1,6 @@
 """What the processes that share a directory tell each other, wherever it is stored.
 
-`siblings.py` keeps the registrations in locked files, and the simulator keeps them in memory.
+`_hosting/workers/siblings.py` keeps the registrations in locked files, and the simulator in memory.
 """
 
 from abc import ABC, abstractmethod

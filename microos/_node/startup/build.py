@@ -24,7 +24,6 @@ from typing import Any
 
 import trio
 
-from microos._admin.control.connections import ControlConnections
 from microos._base.exceptions import report_incomplete_shutdown, unwrap_group
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Address
@@ -52,6 +51,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     middleware: Sequence[Callable[..., Any]] = (),
     make_adapter: AdapterFactory = same_loop_adapter,
     *,
+    attach_admin: Callable[[Node], None],
     stops_gracefully: bool = False,
     has_socket: bool = False,
     role: str = "",
@@ -63,6 +63,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     If one of the node's tasks fails, the block is cancelled and that exception is raised.
 
     Args:
+        attach_admin: Lets operators reach the node, before it starts (`_admin/attach.py`).
         stops_gracefully: Whether to run the shutdown sequence on exit. If false, exiting simulates
             a crash, unless the node has already stopped or left.
         has_socket: Whether to serve the control socket for the current OS user. This is ignored for
@@ -91,8 +92,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     try:
         node = Node(kernel, services, middleware, make_adapter, exporters)
         host = features_of(node).host
-        _serve_control_connections(node, kernel)
-        kernel.start_console_server = partial(_start_console_server, node)
+        attach_admin(node)
 
         # The node's tasks run in a shielded nursery of the runner's, so that they are still there
         # for a graceful shutdown if the block is cancelled.
@@ -121,18 +121,6 @@ async def open_in_runtime(  # det: closed by its own `async with`
     # The block ended normally, but the shutdown may still have been incomplete.
     if stops_gracefully and kernel.shutdown.error is not None:
         raise kernel.shutdown.error
-
-
-def _serve_control_connections(node: Node, kernel: Kernel) -> None:
-    control = ControlConnections(node, kernel.runtime.clock, kernel.access)
-    kernel.transport.links.serve_control(control.serve)
-    kernel.telemetry.add_queues(control.queues)
-
-
-def _start_console_server(node: Node) -> str:
-    from microos._admin.console.server import start_console_server  # Few nodes ever need it.
-
-    return start_console_server(node)
 
 
 def _raise_or_note_incomplete_shutdown(kernel: Kernel, block_error: BaseException) -> None:

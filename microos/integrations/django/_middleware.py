@@ -23,7 +23,7 @@ from django.utils import translation
 
 from microos._base.exceptions import is_overload, unwrap_group
 from microos._base.internals import read_internal
-from microos._hosting.servers import app_server
+from microos._hosting.servers import hooks
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos.errors import MicroosError
 from microos.http._health import PATHS, check_health
@@ -228,12 +228,12 @@ def _start_server() -> None:
     project_node.close()
     disconnect()
     remember_code()
-    app_server.call_in_worker(_start_worker)
+    hooks.call_in_worker(_start_worker)
 
 
 def _start_worker() -> None:
     if project_node._serve(has_project_services=project_options().serve):
-        app_server.call_before_termination(close_node)
+        hooks.call_before_termination(close_node)
         open_if_available(project_node)
 
 

@@ -30,7 +30,7 @@ from django.core.management import BaseCommand, ManagementUtility
 from microos import blocking
 from microos._base.test_runs import current_test_run
 from microos._hosting.open import opener
-from microos._hosting.servers.app_server import limit_wait_for_threads
+from microos._hosting.servers.stopping import limit_wait_for_threads
 from microos._kernel.execution.current_node import lazy_nodes, lazy_substitutes, nodes
 from microos._kernel.execution.portal.background_loop import open_with_background_loop
 from microos._kernel.execution.portal.front_ends import front_ends_of

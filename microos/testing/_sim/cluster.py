@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from microos._admin.attach import attach_admin
 from microos._admin.operations import operations
 from microos._admin.output import to_jsonable
 from microos._admin.registry import AdminCaller
@@ -164,7 +165,12 @@ class ClusterMachine(NodeMachine):
         runtime = self.runtime(process, partial(self.observe, process.boot), disk)
         try:
             async with open_in_runtime(
-                runtime, settings, services, cluster._middleware, self.adapter_factory
+                runtime,
+                settings,
+                services,
+                cluster._middleware,
+                self.adapter_factory,
+                attach_admin=attach_admin,
             ) as node:
                 self.node = node
                 self.opened.set()

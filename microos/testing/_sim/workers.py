@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
+from microos._admin.attach import attach_admin
 from microos._base.types import Address
 from microos._hosting.workers.lifetime import CompanionLifetime
 from microos._hosting.workers.sharing import (
@@ -133,7 +134,9 @@ class SimulatedWorker(WorkerRegistry):
         tables = SimulatedTables(shared.disk, self._process.gate)
         runtime = replace(runtime, tables=tables, is_shared=is_member, workers=self)
 
-        async with open_in_runtime(runtime, settings, services, make_adapter=make_adapter) as node:
+        async with open_in_runtime(
+            runtime, settings, services, make_adapter=make_adapter, attach_admin=attach_admin
+        ) as node:
             kernel = features_of(node).kernel
             if is_member:
                 sharing = DirectorySharing(kernel, self)

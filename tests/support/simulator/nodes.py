@@ -16,6 +16,7 @@ from pathlib import Path
 
 import trio
 
+from microos._admin.attach import attach_admin
 from microos._base.types import FencingToken, NodeId
 from microos._kernel.consensus.member.group import MemberGroup
 from microos._kernel.storage.memory import MemoryDisk
@@ -388,7 +389,9 @@ class NodesSimulation(Layer):
             )
             return machine.worker.open(settings, services, observe, attach)
         runtime = machine.runtime(process, observe)
-        return open_in_runtime(runtime, settings, services, make_adapter=attach)
+        return open_in_runtime(
+            runtime, settings, services, make_adapter=attach, attach_admin=attach_admin
+        )
 
     def _workload(
         self, machine: Member, process: ApplicationProcess

@@ -22,7 +22,8 @@ from microos._base.internals import run_exit_hooks
 from microos._base.telemetry.metric_registry import prometheus_client_collectors
 from microos._cli import supervisor
 from microos._hosting.companions import runner_user as runner
-from microos._hosting.servers import app_server
+from microos._hosting.servers import detection, gunicorn, hooks
+from microos._hosting.servers.uvicorn import is_stopping
 from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
 from microos.http._requests import _translate_cookies
 
@@ -38,16 +39,16 @@ def gunicorn_function(module: str, name: str, variable: str) -> Any:
 @pytest.mark.parametrize(
     "application",
     [
-        app_server.current_server,
-        partial(app_server.call_in_worker, print),
-        partial(app_server.call_when_worker_has_loaded, print),
-        partial(app_server.call_when_worker_exits, print),
+        detection.current_server,
+        partial(hooks.call_in_worker, print),
+        partial(hooks.call_when_worker_has_loaded, print),
+        partial(gunicorn.call_when_worker_exits, print),
     ],
 )
 def test_worker_fails_to_boot_if_gunicorn_has_moved_it(
     name: str, variable: str, application: Callable[[], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app_server, "_servers", {})
+    monkeypatch.setattr(detection, "_servers", {})
     fork = gunicorn_function("arbiter", name, variable)
     boot = gunicorn_function("workers.base", "init_process", "self")
 
@@ -84,7 +85,7 @@ def test_change_in_uvicorn_is_reported(name: str, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(signal, "getsignal", lambda _: server.handle_exit)
 
     with pytest.warns(RuntimeWarning, match=f"uvicorn, `{name}` is missing.*upgrade microos"):
-        app_server._is_uvicorn_stopping(0, ())
+        is_stopping(0, ())
 
 
 def test_change_in_atexit_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

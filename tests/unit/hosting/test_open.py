@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import microos
+from microos._admin.attach import attach_admin
 from microos._node.startup.build import open_in_runtime
 from microos.trace import _export as export
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -23,7 +24,7 @@ def test_exception_in_the_node_block_propagates_unchanged(cancelled: bool) -> No
         machine = cluster.machines[0]
         runtime = machine.runtime(machine.begin(cluster.hub), lambda source, diagnostic: None)
         with pytest.raises(ValueError, match="of the user"), trio.CancelScope() as scope:
-            async with open_in_runtime(runtime, machine.settings()):
+            async with open_in_runtime(runtime, machine.settings(), attach_admin=attach_admin):
                 if cancelled:
                     scope.cancel()
                 raise ValueError("of the user")

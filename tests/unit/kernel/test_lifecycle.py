@@ -11,6 +11,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from microos._admin.attach import attach_admin
 from microos._base.codec import encode
 from microos._base.types import Address
 from microos._kernel.consensus.member.driver import RaftDriver
@@ -485,7 +486,10 @@ def test_exiting_the_block_leaves_the_cluster_unless_a_node_task_has_failed(
             with trio.CancelScope() as scope:
                 try:
                     async with open_in_runtime(
-                        runtime, machine.settings(), stops_gracefully=True
+                        runtime,
+                        machine.settings(),
+                        attach_admin=attach_admin,
+                        stops_gracefully=True,
                     ) as node:
                         await node.wait_ready(30.0)
                         took.append(cluster.now)

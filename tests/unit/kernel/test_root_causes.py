@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 import trio
 
+from microos._admin.attach import attach_admin
 from microos._base.telemetry.log_record import record_of
 from microos._base.types import Address
 from microos._kernel.diagnostics import DiskFull, DiskWritable, NodeReady
@@ -262,7 +263,9 @@ def test_the_later_of_two_processes_with_the_same_id_exits(seed: int) -> None:
         async def live(process: SimulatedProcess) -> None:
             runtime = copied.runtime(process, partial(copied.observe, process.boot))
             try:
-                async with open_in_runtime(runtime, copied.settings(), stops_gracefully=True):
+                async with open_in_runtime(
+                    runtime, copied.settings(), attach_admin=attach_admin, stops_gracefully=True
+                ):
                     await trio.sleep_forever()
             except StorageError as error:
                 said.append(str(error))
