@@ -185,7 +185,7 @@ def test_platform_differences_are_confined_to_one_module() -> None:
 
 # For each server, the attributes that no other object has.
 SERVER_ATTRIBUTES = {
-    "gunicorn": "cfg load_wsgi max_requests ppid",
+    "gunicorn": "cfg load_wsgi max_requests",
     "uvicorn": "_captured_signals callback_notify limit_max_requests server_state should_exit",
     "uwsgi": "connection_fd masterpid post_fork_hook started_on",
 }

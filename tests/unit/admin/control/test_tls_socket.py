@@ -122,7 +122,8 @@ async def test_an_invalid_secret_is_a_settings_error() -> None:
 
 @pytest.mark.slow
 def test_importing_the_tls_client_imports_no_event_loop() -> None:
-    code = "import microos._admin.control.tls_socket, sys; print({'trio', 'asyncio'} & set(sys.modules))"
+    module = "microos._admin.control.tls_socket"
+    code = f"import {module}, sys; print({{'trio', 'asyncio'}} & set(sys.modules))"
 
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
 
