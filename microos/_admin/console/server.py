@@ -1,9 +1,9 @@
 """Serves the console on loopback from a node that has no HTTP server, once its owner asks for it.
 
 The application may be a WSGI project without the `http` extra, so this uses only the standard
-library. It is a thin transport: authentication (`guard.py`), the operations (`endpoint.py`) and
-the files (`pages.py`) are those of the ASGI application. There are no health endpoints, metrics or
-OAuth.
+library. It is a thin transport: authentication (`web/guard.py`), the operations
+(`web/endpoint.py`) and the files (`pages.py`) are those of the ASGI application. There are no
+health endpoints, metrics or OAuth.
 
 Any local user can connect. Until a connection has shown a token, it is therefore limited in size
 and in time, and has to give way to newer ones.

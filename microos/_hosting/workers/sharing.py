@@ -6,7 +6,8 @@ clients, and start an agent if it goes away. To the cluster, that is an ordinary
 The member cleans up after the processes that have exited. It closes their sessions, which frees
 their locks, partitions and tasks, and it removes them from the cluster.
 
-The simulator runs this module too, so files, locks and processes stay behind `registry.py`.
+The simulator runs this module too, so files, locks and processes stay behind the interface in
+`_kernel/workers/registry.py`.
 """
 
 from __future__ import annotations
