@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, cast
 
-from microos._base.exports import dir_of_exports
+from microos._base.python.exports import dir_of_exports
 from microos._hosting.collector import collector_paused
 
 with collector_paused():

@@ -22,7 +22,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from microos._base.exports import PUBLIC_MODULES, dir_of_exports
+from microos._base.python.exports import PUBLIC_MODULES, dir_of_exports
 from microos._hosting.collector import collector_paused
 
 with collector_paused():

@@ -22,7 +22,7 @@ from hypothesis.internal.conjecture import providers
 from hypothesis.internal.constants_ast import Constants
 
 from microos import log
-from microos._base.platform import raise_descriptor_limit
+from microos._base.process.platform import raise_descriptor_limit
 from microos._hosting.servers import app_name
 from microos._kernel.execution.current_node import lazy_nodes, nodes
 from microos.log import _output as output

@@ -13,7 +13,7 @@ from unittest import mock
 
 from microos import errors
 from microos._admin.web.responses import STATUSES, classify
-from microos._base.fields import describe_type, field_docstrings, get_field, setting_types
+from microos._base.python.fields import describe_type, field_docstrings, get_field, setting_types
 from microos._base.telemetry import process_metrics
 from microos.metrics import MetricFamily
 from microos.metrics._prometheus import render_cluster

@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from microos._admin.short_ids import NODE_ID
 from microos._base import limits
-from microos._base.duration import duration_seconds
+from microos._base.timing.duration import duration_seconds
 
 PAGE_SIZE = 50
 """The number of keys or records in one page of the HTTP API."""

@@ -23,7 +23,7 @@ from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from microos._admin.web.listener import listen
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.telemetry.log_record import record
 from microos._base.types import Address
 from microos._cli import daemon

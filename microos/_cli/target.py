@@ -25,7 +25,7 @@ from microos._admin.output import (
 )
 from microos._admin.parameters import parse_duration
 from microos._admin.registry import REQUIRED
-from microos._base.fields import FieldValidationError, convert_field, setting_types
+from microos._base.python.fields import FieldValidationError, convert_field, setting_types
 from microos._base.security.keyring import Keyring, parse_keys
 from microos._base.telemetry.log_record import escape_for_terminal
 from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE, parse_address

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._base.security.keyring import parse_keys
 from microos._base.telemetry.log_record import log_event
 from microos._base.test_runs import current_test_run

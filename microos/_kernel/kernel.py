@@ -8,7 +8,8 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     access      the authorization policy         ring            key ownership
     denials     the requests that were denied    paths           data paths outside this thread
     readiness   why the node isn't ready         shutdown        draining and handovers
-    engines     pings of external engines
+    engines     pings of external engines        any_member      requests to whichever responds
+    broadcaster requests to every node
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
@@ -20,6 +21,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+import msgspec
 import trio
 
 from microos._base import limits
@@ -27,30 +29,29 @@ from microos._base.security.access import Authorizer
 from microos._base.security.console_logins import ConsoleLogins
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
-from microos._kernel.access_control import AccessControl
-from microos._kernel.backpressure import Backpressure
+from microos._kernel.calls.access_control import AccessControl
+from microos._kernel.calls.broadcast import Broadcaster
+from microos._kernel.consensus.ask_member.failover import AnyMember
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.feed.last_known import is_copy
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.consensus.parts import GroupParts
 from microos._kernel.consensus.quorum_check import QuorumCheck
-from microos._kernel.consensus.role import RaftRole
+from microos._kernel.consensus.reencryption import Reencryption
+from microos._kernel.consensus.retention import ClockReading, ExpiringStateMachine, RetentionTimer
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.consensus.wall_clocks import VoterWallClocks
-from microos._kernel.denials import DenialLog
-from microos._kernel.engines import EngineMonitor
 from microos._kernel.formation.epochs import EpochMonitor
 from microos._kernel.formation.join import ClusterFinder
-from microos._kernel.free_memory import keep_releasing_free_memory
-from microos._kernel.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
-from microos._kernel.local_node import LocalNode
-from microos._kernel.membership.ring import RingOwnership
+from microos._kernel.formation.readiness import NodeReadiness
+from microos._kernel.local.free_memory import keep_releasing_free_memory
+from microos._kernel.local.local_node import LocalNode
+from microos._kernel.local.tasks import NodeTasks
+from microos._kernel.membership.starvation import StarvationDetector
 from microos._kernel.net.diagnostics import LinkLost
-from microos._kernel.readiness import NodeReadiness
-from microos._kernel.reencryption import Reencryption
-from microos._kernel.shutdown.sequence import ShutdownSequence
-from microos._kernel.starvation import StarvationDetector
-from microos._kernel.statistics import (
+from microos._kernel.observability.denials import DenialLog
+from microos._kernel.observability.engines import EngineMonitor
+from microos._kernel.observability.statistics import (
     NodeStatistics,
     QueueStatistics,
     RaftStatus,
@@ -58,9 +59,13 @@ from microos._kernel.statistics import (
     names_of,
     voters_may_fail,
 )
-from microos._kernel.tasks import NodeTasks
-from microos._kernel.telemetry import NodeTelemetry
-from microos._kernel.transport import NodeTransport
+from microos._kernel.observability.telemetry import NodeTelemetry
+from microos._kernel.ownership.lookup import RingOwnership
+from microos._kernel.roles.raft_role import RaftRole
+from microos._kernel.shutdown.sequence import ShutdownSequence
+from microos._kernel.transport.node_transport import NodeTransport
+from microos._kernel.writes.backpressure import Backpressure
+from microos._kernel.writes.large_writes import LOG_BASELINE_MAX, LargeWriteQueue
 from microos.gossip.members import MemberState, listed_members
 from microos.raft.configuration import voters as all_voters
 from microos.raft.diagnostics import BecameLeader
@@ -111,6 +116,9 @@ class Kernel:
         self.paths = self.transport.paths
         self.members = self.transport.members
         self.members.on_change(self.access.forget_admitted)
+        self.broadcaster = Broadcaster(
+            self.runtime.clock, self.calls, self.members, self.access, self.access_control
+        )
         self.finder = ClusterFinder(local, self.transport, self.members)
         self.starvation = StarvationDetector(
             self.runtime, self.telemetry, self.members, self.transport.links
@@ -142,6 +150,9 @@ class Kernel:
             current=current,
             explain=self.readiness.reason,
         )
+        self.any_member = AnyMember(
+            local, self.calls, self.members, self.log, self.readiness.reason
+        )
         self.ring = RingOwnership(local, self.telemetry, self.calls, self.members, self.log)
         self.state_machines.register(self.ring.state_machine, self.ring.report_event)
 
@@ -156,7 +167,7 @@ class Kernel:
         )
 
         # This node's role in the Raft group.
-        parts = GroupParts(
+        parts = self._parts = GroupParts(
             local=local,
             starvation=self.starvation,
             tasks=self.tasks,
@@ -188,7 +199,7 @@ class Kernel:
     def _create_member_role(self, parts: GroupParts, current: CurrentGroup) -> RaftRole:
         # The code that holds a Raft log takes more than 1 MB, which clients needn't load.
         from microos._kernel.consensus.member.leader_watch import LeaderWatch
-        from microos._kernel.consensus.member.role import MemberRole
+        from microos._kernel.roles.member_role import MemberRole
 
         watch = LeaderWatch(self.local, self.tasks, self.transport.links, self.members, self.log)
         self.telemetry.subscribe(LinkLost, watch.link_lost)
@@ -202,6 +213,14 @@ class Kernel:
             self.readiness,
             self.shutdown,
         )
+
+    def add_retention_timer(
+        self, state_machine: ExpiringStateMachine, command: Callable[[ClockReading], msgspec.Struct]
+    ) -> RetentionTimer:
+        """Have the leader remove a state machine's records when they are due, with `command`."""
+        timer = RetentionTimer(self._parts, self.log, self.wall_clocks, state_machine, command)
+        self.shutdown.on_leave(timer.commit_last_reading)
+        return timer
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Start all of the node's tasks in `nursery`."""

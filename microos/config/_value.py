@@ -11,14 +11,12 @@ from typing import Annotated, Any, Generic, TypeVar
 import msgspec
 
 from microos._base import limits
-from microos._base.arguments import require_seconds
-from microos._base.codec import Decoder, encode, encode_in_order, type_name
+from microos._base.encoding.codec import Decoder, encode, encode_in_order, type_name
+from microos._base.python.arguments import require_seconds
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
-from microos._kernel.calls.broadcast import scatter_gather
 from microos._kernel.calls.incoming import IncomingCall
-from microos._kernel.combiner import UpdateCombiner
 from microos._kernel.execution.handle import (
     Executor,
     Handle,
@@ -30,6 +28,7 @@ from microos._kernel.execution.handle import (
 )
 from microos._kernel.execution.watch import Watch
 from microos._kernel.kernel import Kernel
+from microos._kernel.writes.combiner import UpdateCombiner
 from microos.config._documents import TIMEOUT
 from microos.config._layers import (
     apply_changes,
@@ -83,7 +82,7 @@ class _ValueSnapshot(msgspec.Struct, frozen=True):
 
 
 class _ValueUpdateTarget(msgspec.Struct, frozen=True):
-    """Adapts a config path to the interface that `_kernel/combiner.py` expects."""
+    """Adapts a config path to the interface that `_kernel/writes/combiner.py` expects."""
 
     _kernel: Kernel
     _resolver: ConfigResolver
@@ -414,7 +413,7 @@ class DeclaredValues:
             reply = await self._kernel.calls.attempt(member.node_id, CHECK_ENDPOINT, body, deadline)
             errors.extend(_decode_errors(reply.body))
 
-        _, missing = await scatter_gather(self._kernel, ask, timeout)
+        _, missing = await self._kernel.broadcaster.scatter_gather(ask, timeout)
         return tuple(dict.fromkeys(errors)), missing
 
     async def _serve_validation(self, call: IncomingCall) -> bytes:

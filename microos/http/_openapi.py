@@ -22,7 +22,7 @@ from microos._admin.parameters import UnixTime
 from microos._admin.registry import OperationParameter
 from microos._admin.web.endpoint import ETAG, HttpBinding
 from microos._admin.web.responses import KINDS, STATUSES, RequestFailure, ResponseMeta
-from microos._base.fields import field_docstrings
+from microos._base.python.fields import field_docstrings
 from microos._base.values.schemas import Schema, map_references
 from microos._base.version import microos_version
 from microos._node.node import Node

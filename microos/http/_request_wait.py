@@ -14,7 +14,7 @@ from collections.abc import Callable, MutableMapping
 from math import inf
 from typing import Any
 
-from microos._base.platform import tcp_silence
+from microos._base.process.platform import tcp_silence
 from microos._base.security.web_request import WebRequest
 from microos._hosting.servers import gunicorn, uvicorn, uwsgi
 from microos.http._listen_queue import HARMLESS_WAIT, Wait

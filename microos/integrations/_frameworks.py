@@ -18,7 +18,7 @@ from typing import Any
 
 from microos import blocking
 from microos._admin.web.responses import STATUSES, RawResponse, classify, encode, retry_headers
-from microos._base.exceptions import is_overload, origin_of, release_frames
+from microos._base.failures.exceptions import is_overload, origin_of, release_frames
 from microos._base.telemetry.durations import (
     FAILED,
     MISMATCH_STATUSES,

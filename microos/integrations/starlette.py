@@ -21,8 +21,8 @@ from typing import Any
 import trio
 
 from microos import aio
-from microos._base.exports import dir_of_exports
-from microos._base.extras import missing_extra
+from microos._base.python.exports import dir_of_exports
+from microos._base.python.extras import missing_extra
 from microos._base.telemetry.span_recorder import internal_work
 from microos._hosting.open import open as open_under_trio
 from microos._hosting.servers import stopping

@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.codec import Decoder
+from microos._base.encoding.codec import Decoder
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos.task._record import Number, TaskOrigin, id_of
 from microos.task._store import POLL_WAIT, TaskStore
@@ -82,7 +82,7 @@ class AssignmentFeed:
         self._session: int | None = None
         """The session of this node's latest poll."""
         self._polls = MemberQuery(
-            store.kernel,
+            store.kernel.any_member,
             "microos.task.assignments",
             Decoder[PollAssignments](PollAssignments),
             Decoder[WorkerNews](WorkerNews),

@@ -36,7 +36,7 @@ from microos import Node
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller, AdminOperation
 from microos._admin.web.endpoint import HttpCaller
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.security.access import (
     ADMIN,
     ADMIN_READ,

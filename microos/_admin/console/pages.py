@@ -27,7 +27,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from microos._admin.web.responses import RawResponse
-from microos._base.hashing import xxh3
+from microos._base.encoding.hashing import xxh3
 
 if TYPE_CHECKING:
     from microos.auth._oidc import ExternalProvider

@@ -39,8 +39,8 @@ from microos._admin.web.guard import authenticate, log_in_owner
 from microos._admin.web.listener import BACKLOG
 from microos._admin.web.responses import HEADERS, REQUEST_ERRORS, RawResponse, error_response
 from microos._admin.web.shares import Shares
-from microos._base.forks import close_in_children
 from microos._base.limits import KIB
+from microos._base.process.forks import close_in_children
 from microos._base.telemetry.span_recorder import internal_work
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of

@@ -15,7 +15,7 @@ from microos._admin.output import Output, TextTable, project, properties, table
 from microos._admin.registry import AdminCaller, Arguments, operation
 from microos._base.security.access import ADMIN_READ
 from microos._base.types import is_loopback, parse_address
-from microos._kernel.statistics import NodeStatistics
+from microos._kernel.observability.statistics import NodeStatistics
 from microos._node.internals import features_of
 from microos.errors import NoQuorumError, RejectedError, ShutdownError, UnavailableError
 from microos.gossip.members import GossipMember, MemberState, listed_members

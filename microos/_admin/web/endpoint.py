@@ -43,9 +43,9 @@ from microos._admin.web.responses import (
     error_response,
     json_response,
 )
-from microos._base.codec import DECODE_ERRORS
-from microos._base.extras import missing_extra
+from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.limits import MIB
+from microos._base.python.extras import missing_extra
 from microos._base.security.access import OWNER_NAME, Actor, ActorKind, Identity, on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import EncodedValue

@@ -37,7 +37,7 @@ from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import REQUIRED_ATTRIBUTES, CloudEvent
 
 from microos._admin.operations.event import NewEvent
-from microos._base.codec import DECODE_ERRORS
+from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.values import EncodedValue
 from microos.event._cloud_events import BATCH, EVENT, JSON
 from microos.event._record import media_type

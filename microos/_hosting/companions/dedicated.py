@@ -21,8 +21,8 @@ import time
 import traceback
 from collections.abc import Callable
 
-from microos._base import platform
-from microos._base.forks import close_in_children
+from microos._base.process import platform
+from microos._base.process.forks import close_in_children
 from microos._hosting.companions.companion import run_companion
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.detection import declare_server

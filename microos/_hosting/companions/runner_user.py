@@ -25,7 +25,7 @@ from pkgutil import resolve_name
 import trio
 from msgspec.structs import astuple
 
-from microos._base.internals import warn_of_change
+from microos._base.python.internals import warn_of_change
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._hosting.companions.companion import Companion, Lifeline, kill_if_hung

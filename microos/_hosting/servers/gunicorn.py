@@ -36,8 +36,8 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from microos._base import platform
-from microos._base.internals import REMEDY
+from microos._base.process import platform
+from microos._base.python.internals import REMEDY
 from microos._hosting.servers import uvicorn
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.inspection import (

@@ -17,8 +17,8 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
-from microos._base import platform
-from microos._base.internals import read_internal, warn_of_change
+from microos._base.process import platform
+from microos._base.python.internals import read_internal, warn_of_change
 
 EXIT_DELAY = 2.0
 """Seconds within which a worker usually exits once its node has closed."""

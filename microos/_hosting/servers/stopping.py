@@ -8,7 +8,7 @@ import signal
 import sys
 from contextlib import suppress
 
-from microos._base.internals import run_exit_hooks
+from microos._base.python.internals import run_exit_hooks
 from microos._hosting.servers import uvicorn, uwsgi
 from microos._hosting.servers.detection import current_server
 

@@ -28,7 +28,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from microos._base.internals import read_internal
+from microos._base.python.internals import read_internal
 from microos._hosting.servers.inspection import (
     is_not_replacing_workers,
     signal_receiver,

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Mapping
 from importlib import import_module
 from typing import Any
 
-from microos._base import platform
+from microos._base.process import platform
 from microos._hosting.servers.app_server import AppServer
 
 STOP_SIGNAL = signal.SIGINT

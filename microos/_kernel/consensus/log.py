@@ -1,6 +1,6 @@
 """The interface through which features access the Raft log, regardless of this node's role.
 
-The underlying group object changes over time (`role.py`). It is None until the node joins a
+The underlying group object changes over time (`roles/`). It is None until the node joins a
 cluster. After that, the object is a `MemberGroup` if the node stores a log replica, and a
 `ClientGroup` otherwise.
 """
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import trio
 
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.types import BootId, NodeId
 from microos._kernel.calls.data_path import DataPath
@@ -25,11 +25,11 @@ from microos._kernel.consensus.sessions.session import HISTORY_REPLACED, NodeSes
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.handle import in_caller, in_node
-from microos._kernel.large_writes import LargeWriteQueue
-from microos._kernel.local_node import LocalNode
+from microos._kernel.local.local_node import LocalNode
 from microos._kernel.membership.directory import MemberDirectory
-from microos._kernel.statistics import names_of
-from microos._kernel.telemetry import NodeTelemetry
+from microos._kernel.observability.statistics import names_of
+from microos._kernel.observability.telemetry import NodeTelemetry
+from microos._kernel.writes.large_writes import LargeWriteQueue
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UnavailableError
 from microos.raft.entry import Configuration
 from microos.raft.quorum import failure_tolerance

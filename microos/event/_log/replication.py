@@ -23,19 +23,19 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.backoff import Backoff
-from microos._base.codec import Decoder, encode
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import xxh3
+from microos._base.overload.window import TransferWindow
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId
-from microos._base.window import TransferWindow
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.calls.peer import DeferredResponder
-from microos._kernel.diagnostics import NodeReady
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import RingAdvert, advert_of
+from microos._kernel.observability.diagnostics import NodeReady
+from microos._kernel.observability.statistics import names_of
 from microos._kernel.shutdown.handover import HandoverBacklog
-from microos._kernel.statistics import names_of
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._log.chunk import EventChunk
 from microos.event._log.chunk_store import ChunkStore

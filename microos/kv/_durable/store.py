@@ -28,11 +28,11 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.clock import Clock
-from microos._base.codec import Decoder
-from microos._base.hashing import xxh3
+from microos._base.encoding.codec import Decoder
+from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
+from microos._base.timing.clock import Clock
 from microos._base.types import NodeId, unpack_position
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.ask_member.queries import MemberQuery
@@ -204,7 +204,7 @@ class DurableStore:
         # Each query is both ends of a request: this node sends it to a member, and serves it with
         # the given handler if it has a log replica itself.
         self._read_query = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.kv.durable",
             _decode_request,
             _decode_response,
@@ -212,7 +212,7 @@ class DurableStore:
             prepare=self._prepare_read,
         )
         self._turn_query = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.kv.turn",
             _decode_turn,
             _decode_entry,
@@ -222,7 +222,7 @@ class DurableStore:
             wait=TURN_WAIT,
         )
         self._poll_query = MemberQuery(
-            kernel,
+            kernel.any_member,
             "microos.kv.changes",
             _decode_poll,
             _decode_changes,

@@ -18,14 +18,14 @@ from math import inf
 from sys import maxsize
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.span_recorder import SpanRecorder
 from microos._kernel.calls.capacity import WeightedSemaphore
 from microos._kernel.calls.driver import BATCH_THRESHOLD, CallDriver
 from microos._kernel.calls.store_connection import RequestOutcome
 from microos._kernel.execution.scheduler import Waiter
-from microos._kernel.write_shedding import SendWindow, rejection_deadline
+from microos._kernel.writes.write_shedding import SendWindow, rejection_deadline
 from microos.errors import (
     ConflictError,
     MicroosError,

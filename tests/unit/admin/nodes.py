@@ -15,12 +15,12 @@ import trio
 
 from microos._admin.control.connections import ControlConnections
 from microos._base import limits
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
-from microos._base.hashing import label_hash
+from microos._base.encoding.codec import encode
+from microos._base.encoding.hashing import label_hash
 from microos._base.security.access import Authorizer
 from microos._base.security.keyring import Keyring
 from microos._base.security.user_credential import UserCredential
+from microos._base.timing.clock import SystemClock
 from microos._base.types import (
     Address,
     BootId,
@@ -37,7 +37,7 @@ from microos._kernel.net.links import LinkManager
 from microos._kernel.net.network import Network, StreamListener
 from microos._kernel.net.system import LocalListener, SystemNetwork
 from microos._kernel.net.tls import TlsContext
-from microos._kernel.statistics import NodeStatistics, QueueStatistics
+from microos._kernel.observability.statistics import NodeStatistics, QueueStatistics
 from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource
 from microos.config._secrets import SecretsMode

@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from microos._admin import cluster_view
-from microos._base.clock import SystemClock
+from microos._base.timing.clock import SystemClock
 from microos.metrics._traffic import NodeTraffic
 
 

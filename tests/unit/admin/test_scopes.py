@@ -9,7 +9,6 @@ import trio
 
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
-from microos._base.clock import SystemClock
 from microos._base.security.access import (
     ADMIN,
     PLATFORM_SCOPES,
@@ -21,6 +20,7 @@ from microos._base.security.access import (
     on_behalf_of,
 )
 from microos._base.security.policy import Rule
+from microos._base.timing.clock import SystemClock
 from microos.errors import NoQuorumError, UnauthorizedError
 from microos.router._routes import NAMESPACE
 from tests.unit.admin.nodes import FakeNode

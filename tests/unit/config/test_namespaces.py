@@ -14,7 +14,7 @@ import trio
 
 from microos import LimitError, Settings, blocking
 from microos._admin.operations import operations
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._cli import completion, target
 from microos.config import Config
 from microos.config._messages import PutDocument

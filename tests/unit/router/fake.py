@@ -9,15 +9,15 @@ from typing import Any, cast
 import msgspec
 import trio
 
-from microos._base.clock import SystemClock
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.security.access import Authorizer
 from microos._base.telemetry.metric_registry import Registry
+from microos._base.timing.clock import SystemClock
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos._kernel.calls.outgoing import Outcome
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
-from microos._kernel.runtime import Runtime
+from microos._kernel.local.runtime import Runtime
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.discovery._record import ServiceRecord

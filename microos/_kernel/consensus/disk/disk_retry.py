@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from microos._base.clock import Clock
-from microos._kernel.diagnostics import DiskFull, DiskWritable
+from microos._base.timing.clock import Clock
+from microos._kernel.observability.diagnostics import DiskFull, DiskWritable
 from microos.errors import StorageError
 
 T = TypeVar("T")

@@ -34,18 +34,18 @@ from math import inf
 
 import trio
 
-from microos._base.alarm import Alarm
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
+from microos._base.timing.alarm import Alarm
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.snapshot_transfer import ReceivedSnapshot
 from microos._kernel.consensus.disk.storage import RaftStorage
 from microos._kernel.consensus.member.inbox import RaftInbox
 from microos._kernel.consensus.member.requests import RaftRequests
 from microos._kernel.execution.scheduler import Waiter
+from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.wire import Channel
-from microos._kernel.runtime import Runtime
-from microos._kernel.statistics import QueueStatistics
+from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import (
     RemoteProtocolError,
     StorageError,

@@ -14,7 +14,7 @@ import trio
 from microos._admin.control import client as client_module
 from microos._admin.control.client import ControlClient
 from microos._base import limits
-from microos._base.codec import encode
+from microos._base.encoding.codec import encode
 from microos._kernel.net import wire
 from microos._kernel.net.wire import Channel
 from microos.errors import (

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from microos._admin.control.client import ControlClient
-from microos._base import platform
+from microos._base.process import platform
 from microos._kernel.net import local
 from microos._kernel.net.local import NAME, LocalSocket, nearby_sockets, socket_in, sockets
 from microos._kernel.net.system import SystemListener, SystemNetwork

@@ -13,14 +13,14 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from microos._base import limits
-from microos._base.callbacks import do_nothing
-from microos._base.clock import SystemClock
+from microos._base.concurrency.callbacks import do_nothing
+from microos._base.timing.clock import SystemClock
 from microos._base.types import SessionId
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.consensus.sessions.sender import IN_FLIGHT_MAX, CommandSender
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.scheduler import TrioScheduler
-from microos._kernel.write_shedding import DELAY_MAX, WINDOW_MIN, WriteShedder
+from microos._kernel.writes.write_shedding import DELAY_MAX, WINDOW_MIN, WriteShedder
 from microos.errors import NoQuorumError
 
 
