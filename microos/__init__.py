@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from microos._base import test_runs as _test_runs  # noqa: F401  # It records the environment.
+from microos._base.process import test_runs as _test_runs  # noqa: F401  # It records the environment.
 from microos._base.python.exports import export_lazily
 from microos.errors import (
     CircuitOpenError,

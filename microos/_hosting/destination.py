@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from microos._base.test_runs import current_test_run
+from microos._base.process.test_runs import current_test_run
 from microos._base.types import is_loopback_host, parse_address
 from microos._hosting.isolation import without_application
 from microos._hosting.servers.detection import is_serving_web

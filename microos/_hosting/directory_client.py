@@ -15,7 +15,7 @@ from pathlib import Path
 import trio
 
 from microos._admin.control.client import ControlClient
-from microos._base.test_runs import current_test_run
+from microos._base.process.test_runs import current_test_run
 from microos._base.types import DEFAULT_NODE, parse_address
 from microos._hosting.destination import is_directory
 from microos._hosting.host import NodePlan

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from microos._base.process import platform
+from microos._base.process.test_runs import RunOrigin, current_test_run
 from microos._base.python.fields import FieldValidationError, convert_field, setting_types
-from microos._base.test_runs import RunOrigin, current_test_run
 from microos.settings import Settings
 from microos.settings._sources import DEFAULT_FILE, read_environment, read_file
 

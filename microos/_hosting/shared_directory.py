@@ -21,9 +21,9 @@ import msgspec
 import trio
 
 from microos._base.process import platform
+from microos._base.process.test_runs import current_test_run
 from microos._base.security.keyring import parse_keys
 from microos._base.telemetry.log_record import log_event
-from microos._base.test_runs import current_test_run
 from microos._base.version import microos_version
 from microos._hosting.companions.agent import agent_of
 from microos._hosting.companions.companion import Companion, kill_if_hung

@@ -32,13 +32,13 @@ from microos._base import limits
 from microos._base.failures.exceptions import release_frames, unwrap_group
 from microos._base.process import platform
 from microos._base.process.forks import close_in_children
+from microos._base.process.test_runs import join_test_run
 from microos._base.python.internals import run_exit_hooks
 from microos._base.security.access import Authorizer
 from microos._base.telemetry import sentry, span_recorder
 from microos._base.telemetry.durations import outcome_labels
 from microos._base.telemetry.identity import identify
 from microos._base.telemetry.log_record import describe_error, safe_excerpt
-from microos._base.test_runs import join_test_run
 from microos._base.timing.clock import SystemClock, next_second
 from microos._base.types import Address, BootId
 from microos._endpoints.remote import DECLARATION

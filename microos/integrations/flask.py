@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from microos import blocking
+from microos._base.process.test_runs import current_test_run
 from microos._base.python.exports import dir_of_exports
 from microos._base.python.extras import missing_extra
-from microos._base.test_runs import current_test_run
 from microos._hosting.servers import gunicorn, hooks
 from microos._hosting.servers.app_name import declare_web_application
 from microos._hosting.servers.app_origin import origin_of_app

@@ -19,8 +19,8 @@ from pathlib import Path
 from struct import Struct
 from typing import Literal, NamedTuple
 
+from microos._base.process.test_runs import RunOrigin, current_test_run
 from microos._base.telemetry.span_recorder import PortableSpan
-from microos._base.test_runs import RunOrigin, current_test_run
 from microos._base.types import Address, BootId, NodeId
 from microos.settings import Settings, TraceSettings
 from microos.task._assignments import Assignment

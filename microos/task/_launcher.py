@@ -12,9 +12,9 @@ from functools import partial
 
 import trio
 
-from microos._base.interpreter import python_command
 from microos._base.process import platform
 from microos._base.process.forks import close_in_children
+from microos._base.process.interpreter import python_command
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos.task._child_messages import (

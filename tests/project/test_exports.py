@@ -338,7 +338,7 @@ def test_import_microos_loads_few_modules() -> None:
         "microos._base.python.exports",
         "microos._base.python.fields",
         "microos._base.limits",
-        "microos._base.test_runs",
+        "microos._base.process.test_runs",
         "microos.settings",
         "microos._base.types",
     }

@@ -28,9 +28,9 @@ from pathlib import Path
 
 import trio
 
-from microos._base.interpreter import python_command
 from microos._base.process import platform
 from microos._base.process.forks import close_in_children
+from microos._base.process.interpreter import python_command
 from microos._base.telemetry.log_record import log_event
 from microos._base.version import microos_version
 from microos._hosting.servers.app_server import SERVER_SIGNALS

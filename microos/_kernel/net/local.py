@@ -31,9 +31,9 @@ from microos._base.process.platform import (
     peer_process_id,
     socket_path,
 )
+from microos._base.process.test_runs import current_test_run
 from microos._base.security.paths import why_untrusted
 from microos._base.security.user_credential import is_private, make_private
-from microos._base.test_runs import current_test_run
 from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE
 
 NAME = "control.sock"

@@ -28,7 +28,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, ManagementUtility
 
 from microos import blocking
-from microos._base.test_runs import current_test_run
+from microos._base.process.test_runs import current_test_run
 from microos._hosting.open import opener
 from microos._hosting.servers.stopping import limit_wait_for_threads
 from microos._kernel.execution.current_node import lazy_nodes, lazy_substitutes, nodes
