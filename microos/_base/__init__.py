@@ -12,7 +12,7 @@ A module that only one package uses belongs in that package.
 | `encoding/` | The codec of protocol messages, and stable hashes. |
 | `failures/` | Classifying, naming and unwrapping exceptions. |
 | `overload/` | Load shedding, and windows for bulk transfers. |
-| `process/` | The differences between Linux and macOS, and forks. |
+| `process/` | The differences between Linux and macOS, forks, the interpreter and test runs. |
 | `python/` | Lazy exports, extras, and the inspection of arguments, signatures and fields. |
 | `security/` | Authorization decisions and encryption keys. |
 | `telemetry/` | The log events, metrics and spans of one process. |

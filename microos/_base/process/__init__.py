@@ -1,1 +1,1 @@
-"""This process and its operating system: the differences between platforms, and forks."""
+"""This process and its operating system: platforms, forks, the interpreter, and test runs."""

@@ -1,7 +1,7 @@
 """What happens under uWSGI, and every use of its internals.
 
 uWSGI is written in C and embeds Python, so it has no frames. It provides a module named `uwsgi`
-instead, and `sys.executable` is its own binary (`_base/process/interpreter.py` finds a real interpreter).
+instead, and `sys.executable` is its own binary (`_base/process/interpreter.py` finds Python).
 
 1. The master imports the application and forks the workers, unless `lazy-apps` is set. It never
    opens a node: `call_in_each_worker` puts that off until after the fork.
