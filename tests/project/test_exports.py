@@ -338,6 +338,7 @@ def test_import_microos_loads_few_modules() -> None:
         "microos._base.python.exports",
         "microos._base.python.fields",
         "microos._base.limits",
+        "microos._base.process",
         "microos._base.process.test_runs",
         "microos.settings",
         "microos._base.types",
