@@ -77,7 +77,7 @@ OPTIONAL = (
     "microos._base.values.pydantic_support",
     *(
         "microos._cli.",
-        "microos._node.web.events",
+        "microos._admin.web.events",
         "microos.http.",
         "microos.integrations.",
         "microos.metrics._otlp",
@@ -338,16 +338,17 @@ def test_import_microos_loads_few_modules() -> None:
         "microos._base.python.exports",
         "microos._base.python.fields",
         "microos._base.limits",
-        "microos._base.test_runs",
+        "microos._base.process",
+        "microos._base.process.test_runs",
         "microos.settings",
         "microos._base.types",
     }
 
 
 RARE = {
-    "microos._node.admin.operations",
-    "microos._node.admin.registry",
-    "microos._node.admin.server",
+    "microos._admin.operations",
+    "microos._admin.registry",
+    "microos._admin.control.server",
     "microos.trace._export",
 }
 """Modules that only a control connection or a trace exporter needs."""

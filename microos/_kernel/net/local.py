@@ -31,15 +31,15 @@ from microos._base.process.platform import (
     peer_process_id,
     socket_path,
 )
+from microos._base.process.test_runs import current_test_run
 from microos._base.security.paths import why_untrusted
 from microos._base.security.user_credential import is_private, make_private
-from microos._base.test_runs import current_test_run
 from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE
 
 NAME = "control.sock"
 
 WORKERS_DIRECTORY = "workers"
-"""Where the processes that share a data directory register (`_kernel/workers/siblings.py`)."""
+"""Where the processes that share a data directory register (`_hosting/workers/siblings.py`)."""
 
 PROJECT_FILES = ("microos.toml", "pyproject.toml", "manage.py")
 """The files that mark the root of a project."""

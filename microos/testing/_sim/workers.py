@@ -15,22 +15,23 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
+from microos._admin.attach import attach_admin
 from microos._base.types import Address
-from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
-from microos._kernel.storage.memory import MemoryDisk
-from microos._kernel.workers.lifetime import CompanionLifetime
-from microos._kernel.workers.registry import (
-    ProcessRole,
-    Registrations,
-    WorkerRegistration,
-    WorkerRegistry,
-)
-from microos._kernel.workers.sharing import (
+from microos._hosting.workers.lifetime import CompanionLifetime
+from microos._hosting.workers.sharing import (
     POLL_INTERVAL,
     DirectorySharing,
     as_client_of,
     may_start_agent,
     with_machine_zone,
+)
+from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
+from microos._kernel.storage.memory import MemoryDisk
+from microos._kernel.workers.registry import (
+    ProcessRole,
+    Registrations,
+    WorkerRegistration,
+    WorkerRegistry,
 )
 from microos._node.internals import features_of
 from microos._node.node import Node
@@ -133,7 +134,9 @@ class SimulatedWorker(WorkerRegistry):
         tables = SimulatedTables(shared.disk, self._process.gate)
         runtime = replace(runtime, tables=tables, is_shared=is_member, workers=self)
 
-        async with open_in_runtime(runtime, settings, services, make_adapter=make_adapter) as node:
+        async with open_in_runtime(
+            runtime, settings, services, make_adapter=make_adapter, attach_admin=attach_admin
+        ) as node:
             kernel = features_of(node).kernel
             if is_member:
                 sharing = DirectorySharing(kernel, self)

@@ -1,1 +1,0 @@
-"""Admin operations: their registry, their declarations, and the control socket."""
