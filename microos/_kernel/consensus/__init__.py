@@ -1,8 +1,7 @@
 """Drives the Raft core, and lets every node submit commands and read replicated state.
 
 Features register their state machines with `state_machines.py`, and submit commands through
-`log.py` or, to combine concurrent ones, `batches.py`. These work in every role. `roles/` starts a
-node in its role, and changes it.
+`log.py`. Both work in every role. `roles/` starts a node in its role, and changes it.
 
 | Folder | What it holds |
 |---|---|

@@ -337,7 +337,8 @@ class WriteQueue:
         """Return when to stop waiting. A write that left at its last moment would be uncertain."""
         if lane is self._small:
             deadline = min(turn.began_at + turn.timeout, turn.handler_ends_at)
-            latest = deadline - self._window.time_needed
+            steps = 2 if turn.size is None else 1  # An update has to read first.
+            latest = deadline - steps * self._window.time_needed
             # After a stall, no write seems to have enough time. If we refused them all at once, a
             # batch job would fail one item after the other, so wait for the estimate to recover.
             return latest if may_start else max(latest, (turn.began_at + deadline) / 2)
