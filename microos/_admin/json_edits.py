@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from microos._admin.output import json_text, to_jsonable
+from microos._admin.output import json_text
 from microos._base.encoding.codec import encode_in_order
+from microos._base.encoding.jsonable import to_jsonable
 from microos._base.values import UNTYPED, EncodedValue
 from microos._base.values.tags import PREFIX, UNSET, is_tag, resolve_tags, tag
 from microos._node.internals import features_of

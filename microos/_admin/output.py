@@ -14,8 +14,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from microos._base.encoding.jsonable import to_jsonable as to_jsonable
-
 Result = TypeVar("Result", bound=msgspec.Struct)
 Cell = Callable[[Any], object]
 

@@ -7,9 +7,9 @@ from typing import Any, cast
 
 from microos._admin.control.frames import MORE, ControlMessage, decode_value, pack_message
 from microos._admin.operations import operations
-from microos._admin.output import to_jsonable
 from microos._admin.registry import AdminCaller
 from microos._base.encoding.codec import encode_in_order
+from microos._base.encoding.jsonable import to_jsonable
 from microos._base.security.access import Authorizer
 from microos._base.timing.clock import Clock, SystemClock
 from microos.rpc import messages as rpc

@@ -18,12 +18,12 @@ from microos._admin.output import (
     project,
     table,
     time_cell,
-    to_jsonable,
     value_only,
 )
 from microos._admin.parameters import HIDDEN, CliSyntax, Json, Version
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation
 from microos._base import limits
+from microos._base.encoding.jsonable import to_jsonable
 from microos._base.security.access import ADMIN
 from microos._node.internals import features_of
 from microos.config._paths import BUILT_IN, DEFAULT

@@ -19,11 +19,11 @@ from microos._admin.output import (
     project,
     properties,
     table,
-    to_jsonable,
 )
 from microos._admin.parameters import WAIT_MAX, CliSyntax, Json, parse_endpoint
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._base import limits
+from microos._base.encoding.jsonable import to_jsonable
 from microos._base.security.access import current_identity
 from microos._node.internals import features_of
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError, UncertainError

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from microos import errors
-from microos._admin.output import to_jsonable
+from microos._base.encoding.jsonable import to_jsonable
 from microos._base.failures.exceptions import is_overload, is_raised_as
 from microos._base.overload.shedding import RETRY_AFTER
 from microos.rpc.failure import shown_fields

@@ -18,8 +18,8 @@ import trio
 
 from microos._admin.attach import attach_admin
 from microos._admin.operations import operations
-from microos._admin.output import to_jsonable
 from microos._admin.registry import AdminCaller
+from microos._base.encoding.jsonable import to_jsonable
 from microos._base.telemetry.log_record import DiagnosticConverter, kind_of
 from microos._endpoints.types import is_async
 from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter

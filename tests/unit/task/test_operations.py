@@ -8,8 +8,8 @@ import pytest
 
 from microos import ConflictError, Service
 from microos._admin.operations import operations
-from microos._admin.output import to_jsonable
 from microos._admin.registry import AdminCaller
+from microos._base.encoding.jsonable import to_jsonable
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
