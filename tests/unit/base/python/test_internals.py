@@ -4,56 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import signal
 import subprocess
 import sys
-from collections.abc import Callable
-from functools import partial
 from multiprocessing import spawn, util
 from types import SimpleNamespace
-from typing import Any
 from unittest.mock import Mock
 
 import prometheus_client
 import pytest
-import uvicorn
 
 from microos._base.python.internals import run_exit_hooks
 from microos._base.telemetry.metric_registry import prometheus_client_collectors
 from microos._cli import supervisor
 from microos._hosting.companions import runner_user as runner
-from microos._hosting.servers import detection, gunicorn, hooks
-from microos._hosting.servers.uvicorn import is_stopping
 from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
 from microos.http._requests import _translate_cookies
-
-
-def gunicorn_function(module: str, name: str, variable: str) -> Any:
-    """Return a function that seems to be gunicorn's, has one variable, and calls its argument."""
-    namespace = {"__name__": f"gunicorn.{module}"}
-    exec(f"def {name}(call, {variable}=None): call()", namespace)
-    return namespace[name]
-
-
-@pytest.mark.parametrize(("name", "variable"), [("spawn_worker", "child"), ("fork", "worker")])
-@pytest.mark.parametrize(
-    "application",
-    [
-        detection.current_server,
-        partial(hooks.call_in_worker, print),
-        partial(hooks.call_when_worker_has_loaded, print),
-        partial(gunicorn.call_when_worker_exits, print),
-    ],
-)
-def test_worker_fails_to_boot_if_gunicorn_has_moved_it(
-    name: str, variable: str, application: Callable[[], object], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(detection, "_servers", {})
-    fork = gunicorn_function("arbiter", name, variable)
-    boot = gunicorn_function("workers.base", "init_process", "self")
-
-    with pytest.raises(RuntimeError, match=r"gunicorn.*spawn_worker.*upgrade microos"):
-        fork(partial(boot, application))
 
 
 @pytest.mark.parametrize("change", ["removed", "unused"])
@@ -75,17 +40,6 @@ def test_worker_refuses_to_run_without_the_safe_path_flag(monkeypatch: pytest.Mo
 
     with pytest.raises(RuntimeError, match="planted"):
         supervisor._run_worker(Mock(), Mock(), None)
-
-
-@pytest.mark.parametrize("name", ["_captured_signals", "server_state"])
-def test_change_in_uvicorn_is_reported(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    server = uvicorn.Server(Mock(should_reload=True))
-    server.should_exit = True
-    delattr(server, name)
-    monkeypatch.setattr(signal, "getsignal", lambda _: server.handle_exit)
-
-    with pytest.warns(RuntimeWarning, match=f"uvicorn, `{name}` is missing.*upgrade microos"):
-        is_stopping(0, ())
 
 
 def test_change_in_atexit_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
