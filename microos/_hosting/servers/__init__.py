@@ -1,7 +1,8 @@
 """The application server of which this process is a worker.
 
 No server has an interface for applications, so we rely on their internals. Each server's are
-confined to its own module, whose docstring tells what happens under that server.
+confined to its own module, whose docstring tells what happens under that server. The uvicorn that
+microos runs by itself is another matter: `http/_server.py` and `_cli/dev_app.py` subclass it.
 
 | Module | What it holds |
 |---|---|

@@ -14,6 +14,9 @@ from typing import Any
 from microos._hosting.servers import gunicorn
 from microos.task._context import AppOrigin
 
+FACTORY_CALLERS = (gunicorn.FACTORY_CALLER, "flask.cli")
+"""The modules that call an application's factory, with the variables `args` and `kwargs`."""
+
 
 def origin_of_app(app: object) -> AppOrigin | None:
     """Tell from the stack how an application is being created, if that can be repeated.
@@ -52,10 +55,7 @@ def _arguments_of(frame: FrameType, function: Callable[..., Any]) -> tuple[objec
     # A factory may have changed its parameters by now, as in `options.pop("database")`, and a child
     # would then get another configuration. gunicorn and `flask run` still have the originals.
     caller = frame.f_back
-    if caller is not None and caller.f_globals.get("__name__") in (
-        gunicorn.FACTORY_CALLER,
-        "flask.cli",
-    ):
+    if caller is not None and caller.f_globals.get("__name__") in FACTORY_CALLERS:
         with suppress(KeyError):
             return caller.f_locals["args"], caller.f_locals["kwargs"]
     signature = inspect.signature(function)

@@ -1,7 +1,8 @@
 """Ways to learn about a server that has no interface for applications.
 
 We look at the stack, at the object that handles SIGTERM, and at the server's other children. What
-to look for there is in each server's own module.
+to look for there is in each server's own module, except for the variables of an ASGI request's
+task, which have the same names under gunicorn and uvicorn.
 """
 
 from __future__ import annotations

@@ -16,7 +16,8 @@ uvicorn serves in one process, in workers that it starts with `multiprocessing` 
 If the node fails, the worker exits (`begin_shutdown`), and uvicorn replaces it.
 
 microos also runs uvicorn itself, for the HTTP API (`http/_server.py`) and for `microos dev`
-(`_cli/dev_app.py`). Those modules import and subclass it, which this one must not.
+(`_cli/dev_app.py`). Those modules import and subclass it. This one must not, because every process
+imports it, whether or not uvicorn is installed.
 """
 
 from __future__ import annotations
