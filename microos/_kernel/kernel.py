@@ -8,8 +8,8 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     access      the authorization policy         ring            key ownership
     denials     the requests that were denied    paths           data paths outside this thread
     readiness   why the node isn't ready         shutdown        draining and handovers
-    engines     pings of external engines        any_member      requests to whichever responds
-    broadcaster requests to every node
+    engines     pings of external engines        broadcaster     requests to every node
+    any_member  requests to whichever responds
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class Broadcaster(msgspec.Struct, frozen=True):
-    """Calls every node of the cluster."""
+    """Calls every node of the cluster, and carries the parts that a `ClusterQuery` needs."""
 
     clock: Clock
     calls: CallDriver

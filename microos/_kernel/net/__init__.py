@@ -1,1 +1,1 @@
-"""The transport layer: sockets, TLS, the wire format, and the links between nodes."""
+"""Sockets, TLS, the wire format, and the links between nodes."""

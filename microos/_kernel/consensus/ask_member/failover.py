@@ -54,7 +54,10 @@ def never_final(error: MicroosError) -> bool:
 
 
 class AnyMember(msgspec.Struct, frozen=True):
-    """The way to whichever member responds, for a node in any role."""
+    """Sends a request to whichever member responds, from a node in any role.
+
+    It also carries the parts from which a feature builds its own `MemberAsker` or `MemberQuery`.
+    """
 
     local: LocalNode
     calls: CallDriver

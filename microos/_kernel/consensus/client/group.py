@@ -24,8 +24,8 @@ needs. The state also counts as stale from the start of each stream until the fi
 Each stream begins with the member checking that the client's state is part of its own history. If
 it isn't, the client ends its sessions, abandons its requests and loads a snapshot.
 
-An observer behaves the same way until it is added to the group (`roles/member_role.py`). It then
-fetches a full snapshot from a member and initializes its own log from that snapshot.
+An observer behaves the same way until it is added to the group (`_kernel/roles/member_role.py`).
+It then fetches a full snapshot from a member and initializes its own log from that snapshot.
 """
 
 from __future__ import annotations

@@ -290,7 +290,7 @@ class StateStreamer:
         group = await self._log.wait_member(call.deadline)
         follow = decode_feed_request(call.body)
         notice = await self._check_history(group, follow)
-        # Members have their own way into another epoch (`formation/epochs.py`).
+        # Members have their own way into another epoch (`_kernel/formation/epochs.py`).
         return encode(notice is not None and notice.epoch == follow.epoch)
 
     def _require_copy(self) -> CompositeStateMachine:
