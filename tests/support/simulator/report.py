@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from microos._base import limits
 from microos.testing._sim.simulation import KINDS, SimulationFailure
 from tests.support.simulator.cores import CoresSimulation
 from tests.support.simulator.layer import Layer
@@ -79,7 +80,7 @@ def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
     original = msgspec.convert(msgspec.to_builtins(config), Config)
     sim = RUNS[config.layer](config, plan)
     sim.columns.printed = printed
-    with _without_stack_frames():
+    with _independent_of_the_checkout():
         sim.run()
     verdict = Verdict(
         seed=config.seed,
@@ -95,8 +96,8 @@ def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
 
 
 @contextmanager
-def _without_stack_frames() -> Iterator[None]:
-    """Reduce the tracebacks that nodes send to each other to the exception's type and message.
+def _independent_of_the_checkout() -> Iterator[None]:
+    """Keep stack frames and the size of this process out of the nodes' messages.
 
     A frame has a path, a line number and a function's name, and the length of a message decides
     when it arrives. With frames, a seed that failed in one checkout would take another course in
@@ -104,11 +105,12 @@ def _without_stack_frames() -> Iterator[None]:
     """
 
     def describe(endpoint: object, error: BaseException) -> str:
-        return "".join(format_exception_only(error))
+        return "".join(format_exception_only(error))[-limits.TRACEBACK_LENGTH :]
 
     with (
         patch("microos._endpoints.endpoint.Endpoint.format_traceback", describe),
         patch("microos._base.telemetry.tracebacks._format_stack", lambda frames, length: ""),
+        patch("microos.metrics._history.resident_memory", lambda: 1 << 26),
         patch("microos.service._lifespans.format_exception", format_exception_only),
         patch("microos.sync._leader_task.format_exception", format_exception_only),
     ):
