@@ -10,6 +10,7 @@ Each line imports only from those below it.
 | `control/` | The control socket, through which the command line runs operations. |
 | `operations/` | The operations, one module per topic. Start here to add or change a command. |
 | `cluster_view.py` | A snapshot of the members, services and traffic, for several operations. |
+| `console_logins.py` | Lets a node's owner into its console without an account. |
 | `json_edits.py` | Applies the edits that an operator has made to a config value. |
 | `parameters.py` | The parameter types that several operations share. |
 | `registry.py` | How an operation is declared, authorized, validated and run. |

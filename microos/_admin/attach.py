@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
+from microos._admin.console_logins import ConsoleLogins, NodeConsole
 from microos._admin.control.connections import ControlConnections
-from microos._node.internals import features_of
+from microos._node.internals import features_of, set_admin_state
 from microos._node.node import Node
 
 
@@ -15,7 +16,8 @@ def attach_admin(node: Node) -> None:
     control = ControlConnections(node, kernel.runtime.clock, kernel.access)
     kernel.transport.links.serve_control(control.serve)
     kernel.telemetry.add_queues(control.queues)
-    kernel.start_console_server = partial(_start_console_server, node)
+    logins = ConsoleLogins(kernel.runtime.clock.wall, kernel.runtime.entropy)
+    set_admin_state(node, NodeConsole(logins, partial(_start_console_server, node)))
 
 
 def _start_console_server(node: Node) -> str:

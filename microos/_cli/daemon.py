@@ -555,12 +555,13 @@ async def _serving_http(server: Any, node: Any) -> AsyncIterator[None]:
         return
     import trio
 
+    from microos._admin.console_logins import console_of
     from microos._kernel.execution.portal.front_ends import front_ends_of
 
     kernel = features_of(node).kernel
     kernel.http_address = str(server.address)
     if not server.is_shared:
-        kernel.console_address = kernel.http_address
+        console_of(node).address = kernel.http_address
     server.start(front_ends_of(node).node_for_threads)
     log_node_event(record("info", "http.listening", {"address": str(server.address)}))
     try:

@@ -26,7 +26,6 @@ import trio
 
 from microos._base import limits
 from microos._base.security.access import Authorizer
-from microos._base.security.console_logins import ConsoleLogins
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.calls.access_control import AccessControl
@@ -84,13 +83,8 @@ class Kernel:
 
         self.http_address = ""
         """The HOST:PORT that `--http` listens on, which several workers may share."""
-        self.console_address = ""
-        """The HOST:PORT of an HTTP server that only this node runs, as `console_logins` needs."""
-        self.start_console_server: Callable[[], str]
-        """Starts such a server and returns its address. Whoever opens the node provides this."""
         self.member_backups: Any = None
         """The `MemberBackups` of a client in a data directory, from whoever opens the node."""
-        self.console_logins = ConsoleLogins(self.runtime.clock.wall, self.runtime.entropy)
 
         # The basics, which nearly every other part uses.
         self.tasks = NodeTasks(self.runtime)

@@ -17,6 +17,15 @@ def features_of(node: Node) -> Features:
     return node._features
 
 
+def set_admin_state(node: Node, state: object) -> None:
+    """Keep an object of the administration's, whose type this layer can't know, with a node."""
+    node._admin_state = state
+
+
+def admin_state_of(node: Node) -> object:
+    return node._admin_state
+
+
 def record_exit(node: Node, error: BaseException | None) -> None:
     """Let the node tell the cluster which exception, if any, ended the `open` block."""
     node._features.kernel.members.health.record_exit(error)

@@ -132,6 +132,7 @@ class Node(NodeHandle):
         exporters: Sequence[TraceExporter] = (),
     ) -> None:
         self._kernel = kernel
+        self._admin_state: object = None
         self._trio_token = trio.lowlevel.current_trio_token()
 
         # The front ends, through which the application's threads and event loop reach the node.

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 import microos.monitor
 import microos.router
+from microos._admin.console_logins import console_of
 from microos._admin.output import Output, TextTable, project, properties, table
 from microos._admin.registry import AdminCaller, Arguments, operation
 from microos._base.security.access import ADMIN_READ
@@ -244,14 +245,14 @@ async def console(
     """
     kernel = features_of(node).kernel
     if url or not caller.is_owner:
-        return ConsoleAccess(kernel.http_address or kernel.console_address, node.http_token)
+        return ConsoleAccess(kernel.http_address or console_of(node).address, node.http_token)
     # An enforced policy requires an account even of the owner.
     if api or caller.access.mode == "enforce":
         if _is_reachable_over_loopback(kernel.http_address):
             return ConsoleAccess(kernel.http_address, node.http_token)
         return ConsoleAccess(_own_console_address(node), node.http_token)
     address = _own_console_address(node)
-    return ConsoleAccess(address, node.http_token, kernel.console_logins.issue_code())
+    return ConsoleAccess(address, node.http_token, console_of(node).logins.issue_code())
 
 
 def _own_console_address(node: Node) -> str:
@@ -259,13 +260,13 @@ def _own_console_address(node: Node) -> str:
 
     A port that workers share won't do, because only this node knows its codes and sessions.
     """
-    kernel = features_of(node).kernel
-    if not _is_reachable_over_loopback(kernel.console_address):
+    console = console_of(node)
+    if not _is_reachable_over_loopback(console.address):
         try:
-            kernel.console_address = kernel.start_console_server()
+            console.address = console.start_server()
         except OSError as error:
             raise UnavailableError(f"cannot listen on 127.0.0.1 for HTTP: {error}") from error
-    return kernel.console_address
+    return console.address
 
 
 def _is_reachable_over_loopback(address: str) -> bool:

@@ -3,7 +3,7 @@
 A request with an account's access token is accepted from any address, provided that the token has
 the scope required by the admin operation (see `HttpCaller` in `endpoint.py`). The node token
 grants read-only access and is accepted only from the local machine. So is the session of the node's
-owner (`_base/security/console_logins.py`), which may also make changes.
+owner (`_admin/console_logins.py`), which may also make changes.
 
     attack                                            stopped by
     another machine connects                          the connection's addresses
@@ -29,10 +29,10 @@ from contextlib import suppress
 from hmac import compare_digest
 from typing import Any, NamedTuple
 
+from microos._admin.console_logins import SESSION_PREFIX, console_of
 from microos._admin.web.responses import RawResponse, json_response
 from microos._base.addresses.networks import client_of, parse_ip
 from microos._base.security.access import Identity
-from microos._base.security.console_logins import SESSION_PREFIX
 from microos._base.security.web_request import RequestSender, peer_of
 from microos._base.telemetry.log_record import LogRecord, log_event
 from microos._base.types import parse_address
@@ -131,7 +131,7 @@ def authenticate(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> ApiCr
 
 
 def _is_open_session(node: Any, token: bytes) -> bool:
-    logins = features_of(handle_of_node(node)).kernel.console_logins
+    logins = console_of(handle_of_node(node)).logins
     return logins.is_session(token.decode("latin-1"))
 
 
@@ -150,8 +150,8 @@ def log_in_owner(scope: Mapping[str, Any], get_node: Callable[[], Any]) -> RawRe
     _require_local_client(scope)
     _reject_cross_site_write(scope)
     _, code = _credentials_of(scope)
-    kernel = features_of(handle_of_node(get_node())).kernel
-    token = kernel.console_logins.redeem(code.decode("latin-1"))
+    logins = console_of(handle_of_node(get_node())).logins
+    token = logins.redeem(code.decode("latin-1"))
     if token is None:
         raise UnauthorizedError(
             "this URL has already been used or has expired; run `microos console` for a new one",

@@ -389,9 +389,8 @@ class FakeNode:
         """Overrides for the fields of `statistics()`."""
         shutdown = SimpleNamespace(leave_confirmed=SimpleNamespace(set=self._confirm_left))
         ring = SimpleNamespace(current=lambda: (self.kv.ring(), None))
-        self._kernel = SimpleNamespace(
-            http_address="", console_address="", ring=ring, shutdown=shutdown
-        )
+        self._kernel = SimpleNamespace(http_address="", ring=ring, shutdown=shutdown)
+        self._admin_state = SimpleNamespace(address="")
         self._features = SimpleNamespace(
             kernel=self._kernel,
             calls=SimpleNamespace(start_json=self._start_json),

@@ -18,8 +18,8 @@ import pytest
 import microos
 from microos import blocking
 from microos._admin.console import server as console_server
+from microos._admin.console_logins import CODE_TTL, SESSION_TTL, ConsoleLogins
 from microos._admin.control.client import ControlClient
-from microos._base.security.console_logins import CODE_TTL, SESSION_TTL, ConsoleLogins
 from microos.auth._new_secret import generate_secret
 from microos.testing import eventually
 from tests.support.processes import TIMEOUT

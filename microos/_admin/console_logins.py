@@ -12,6 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from hashlib import sha256
+from typing import TYPE_CHECKING, cast
+
+import msgspec
+
+from microos._node.internals import admin_state_of
+
+if TYPE_CHECKING:
+    from microos._node.node import Node
 
 CODE_TTL = 120.0
 """Seconds within which a URL must be opened."""
@@ -63,6 +71,20 @@ class ConsoleLogins:
         for oldest in list(entries)[:-ENTRIES_MAX]:
             entries.pop(oldest, None)
         return secret
+
+
+class NodeConsole(msgspec.Struct):
+    """Where one node serves its owner's console, and who is logged in there."""
+
+    logins: ConsoleLogins
+    start_server: Callable[[], str]
+    """Starts an HTTP server on loopback, and returns its HOST:PORT."""
+    address: str = ""
+    """The HOST:PORT of an HTTP server that only this node runs, as its logins need."""
+
+
+def console_of(node: Node) -> NodeConsole:
+    return cast(NodeConsole, admin_state_of(node))
 
 
 def _digest(secret: str) -> bytes:
