@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +40,7 @@ print(json.dumps({"when_ready": when_ready, "in_node_thread": in_node_thread}))
 """
 
 NOT_FOR_CLIENTS = (
-    "_kernel.workers",
+    *("_admin.console", "_admin.web", "_hosting.workers", "_kernel.workers"),
     *(
         "_kernel.consensus.member.driver",
         "_kernel.consensus.member.group",
@@ -63,7 +64,8 @@ def client(single_node: Process) -> Any:
 
 def test_a_connected_client_has_loaded_only_what_it_needs(client: Any) -> None:
     loaded = set(client["when_ready"])
-    unwanted = {f"microos.{name}" for name in (*NOT_FOR_CLIENTS, "http", "_admin.web", "log._file")}
+    unwanted = {f"microos.{name}" for name in (*NOT_FOR_CLIENTS, "http", "log._file")}
+    assert [name for name in unwanted if find_spec(name) is None] == [], "these have moved"
     unwanted |= {"asyncio", "cryptography", "encodings.idna", "logging.handlers"}
 
     assert loaded & unwanted == set()
