@@ -283,7 +283,8 @@ def dataclass_fields(cls: ast.ClassDef) -> list[ast.AnnAssign]:
 
 
 def test_the_kernel_passes_parts_instead_of_callbacks() -> None:
-    for cls in classes([path for path in MODULES if unit(path) == "_kernel"]):
+    paths = [p for p in MODULES if unit(p) == "_kernel" or "_hosting.workers" in module(p)]
+    for cls in classes(paths):
         signatures = [[field.annotation for field in dataclass_fields(cls)]]
         for init in constructors(cls):
             parameters = init.args.args + init.args.kwonlyargs
