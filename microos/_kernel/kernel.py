@@ -8,8 +8,8 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
     access      the authorization policy         ring            key ownership
     denials     the requests that were denied    paths           data paths outside this thread
     readiness   why the node isn't ready         shutdown        draining and handovers
-    engines     pings of external engines        any_member      requests to whichever responds
-    broadcaster requests to every node
+    engines     pings of external engines        broadcaster     requests to every node
+    any_member  requests to whichever responds
 
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
@@ -26,7 +26,6 @@ import trio
 
 from microos._base import limits
 from microos._base.security.access import Authorizer
-from microos._base.security.console_logins import ConsoleLogins
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.calls.access_control import AccessControl
@@ -85,13 +84,8 @@ class Kernel:
 
         self.http_address = ""
         """The HOST:PORT that `--http` listens on, which several workers may share."""
-        self.console_address = ""
-        """The HOST:PORT of an HTTP server that only this node runs, as `console_logins` needs."""
-        self.start_console_server: Callable[[], str]
-        """Starts such a server and returns its address. Whoever opens the node provides this."""
         self.member_backups: Any = None
         """The `MemberBackups` of a client in a data directory, from whoever opens the node."""
-        self.console_logins = ConsoleLogins(self.runtime.clock.wall, self.runtime.entropy)
 
         # The basics, which nearly every other part uses.
         self.tasks = NodeTasks(self.runtime)
