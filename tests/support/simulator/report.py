@@ -16,6 +16,7 @@ from unittest.mock import patch
 import msgspec
 
 from microos._base import limits
+from microos._base.telemetry.metric_registry import Sample
 from microos.testing._sim.simulation import KINDS, SimulationFailure
 from tests.support.simulator.cores import CoresSimulation
 from tests.support.simulator.layer import Layer
@@ -97,7 +98,7 @@ def run(config: Config, plan: list[Fault], *, printed: bool = False) -> Verdict:
 
 @contextmanager
 def _independent_of_the_checkout() -> Iterator[None]:
-    """Keep stack frames and the size of this process out of the nodes' messages.
+    """Keep stack frames, and this process's real CPU time and memory, out of the nodes' messages.
 
     A frame has a path, a line number and a function's name, and the length of a message decides
     when it arrives. With frames, a seed that failed in one checkout would take another course in
@@ -107,12 +108,17 @@ def _independent_of_the_checkout() -> Iterator[None]:
     def describe(endpoint: object, error: BaseException) -> str:
         return "".join(format_exception_only(error))[-limits.TRACEBACK_LENGTH :]
 
+    def zero(labels: tuple[str, ...], value: float) -> Sample:
+        return Sample(labels, 0.0)
+
     with (
         patch("microos._endpoints.endpoint.Endpoint.format_traceback", describe),
         patch("microos._base.telemetry.tracebacks._format_stack", lambda frames, length: ""),
-        patch("microos.metrics._history.resident_memory", lambda: 1 << 26),
         patch("microos.service._lifespans.format_exception", format_exception_only),
         patch("microos.sync._leader_task.format_exception", format_exception_only),
+        patch("microos._base.telemetry.process_metrics.Sample", zero),
+        patch("microos.metrics._history.cpu_time", lambda: 0.0),
+        patch("microos.metrics._history.resident_memory", lambda: 0),
     ):
         yield
 
