@@ -27,6 +27,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
+from threading import get_ident
 from types import FunctionType, ModuleType
 from typing import Self
 
@@ -41,7 +42,7 @@ from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Scheduler, WaitQueue
 from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.writes.backpressure import Backpressure, is_background_work
-from microos._kernel.writes.window import WriteWindow
+from microos._kernel.writes.window import DELAY_MAX, SILENCE_MAX, WriteWindow
 from microos.errors import (
     ConflictError,
     NoQuorumError,
@@ -321,6 +322,7 @@ class WriteQueue:
         scheduler.call_soon(restart_wait)
 
         while (lane := turn.lane) is not None:
+            check_at = self._pass_other_threads(turn, lane)
             may_start = self._may_start(turn, lane)
             give_up_at = self._give_up_at(turn, lane, may_start)
             # Check the time even after an admission, since which this loop may have been blocked.
@@ -328,10 +330,33 @@ class WriteQueue:
                 raise self._refuse(turn, lane)
             if may_start:
                 return
-            with scheduler.timeout_at(give_up_at):
+            with scheduler.timeout_at(min(give_up_at, check_at)):
                 await parked.park()
         # Another thread has taken the write for lost, because this loop was blocked for so long.
         raise _overloaded("writes")
+
+    def _pass_other_threads(self, turn: Turn, lane: _Lane) -> float:
+        """Admit a small write for which only the overdue writes of other threads leave no room.
+
+        Their event loop may be blocked, which must delay nobody else. Returns when to check again.
+        """
+        with shared_state.lock:
+            oldest = next(iter(lane.admitted), turn)
+            if lane is self._large or turn not in lane.waiting or oldest.thread == turn.thread:
+                return inf
+            now = self._now()
+            patience = self._window.time_needed + SILENCE_MAX
+            if now < oldest.sent_at + patience:
+                return oldest.sent_at + patience
+            in_flight = sum(
+                share
+                for each, share in lane.admitted.items()
+                if each.thread == turn.thread or now < each.sent_at + patience
+            )
+            if in_flight < self._window.size and self._is_reachable():
+                self._dequeue(turn, lane)
+                self._charge(turn, lane, turn.size or 0, now)
+            return now + DELAY_MAX
 
     def _give_up_at(self, turn: Turn, lane: _Lane, may_start: bool) -> float:
         """Return when to stop waiting. A write that left at its last moment would be uncertain."""
@@ -406,6 +431,7 @@ class Turn:
         self.default_timeout = default_timeout
         self.timeout = default_timeout if timeout is None else timeout
         self.keys = keys
+        self.thread = get_ident()
 
     def __enter__(self) -> Self:
         return self

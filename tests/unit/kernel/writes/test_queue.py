@@ -273,3 +273,20 @@ async def test_a_small_write_whose_turn_comes_too_late_is_never_sent(
     assert set(writes.errors.values()) == {error}
     assert writes.errors.keys() == set(range(10 * BURST)) - writes.sent.keys()
     assert all(time_left > takes for _, time_left in writes.sent.values())
+
+
+@pytest.mark.parametrize("count", [BURST // 2, 10 * BURST])
+async def test_a_blocked_event_loop_does_not_keep_other_threads_from_writing(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    async with open_writes() as writes:
+        with monkeypatch.context() as patch:
+            patch.setattr("microos._kernel.writes.queue.get_ident", lambda: -1, raising=False)
+            for number in range(count):
+                await writes.start(number, SMALL, takes=60.0, timeout=60.0)
+
+        for name in "abc":
+            await trio.sleep(0.5)
+            await writes.start(name, SMALL, takes=0.01)
+
+    assert writes.sent.keys() >= set("abc")
