@@ -33,6 +33,9 @@ GROWTH_MAX = 1.5
 SILENCE_MAX = 1.0
 """If answers are overdue by this many seconds, the cause is an outage rather than overload."""
 
+STALL_FACTOR = 4
+"""A round that is this many times slower than its first answer has met a stall, not a backlog."""
+
 MARGIN = 1.5
 MARGIN_MAX = 0.75
 """A small write that has waited needs this many round trips to spare, or this many seconds."""
@@ -76,6 +79,8 @@ class WriteWindow:
         self._answers = 0
         self._latency = self._last_latency = 0.0
         """The mean latencies of this round and the last."""
+        self._first_latency = self._last_first_latency = 0.0
+        """The latencies of the answers that began them."""
         self._in_flight = 0.0
         """The most bytes in flight that a write of this round has met."""
 
@@ -102,6 +107,7 @@ class WriteWindow:
         if sent_at >= self._round_began_at:
             self._round_began_at = now
             self._last_latency = self._latency
+            self._last_first_latency, self._first_latency = self._first_latency, latency
             self._answers = 0
             self._in_flight = 0.0
         self._answers += 1
@@ -131,7 +137,8 @@ class WriteWindow:
     def time_needed(self) -> float:
         """A small write that has fewer seconds left should be refused."""
         # One slow round is no evidence, because an election delays everything in flight once.
-        latency = min(self._latency, self._last_latency)
+        # That includes the stragglers of the round before, which then had a far quicker start.
+        latency = min(self._latency, self._last_latency, STALL_FACTOR * self._last_first_latency)
         return latency + min(MARGIN * latency, MARGIN_MAX)
 
     def is_silent(self, now: float) -> bool:

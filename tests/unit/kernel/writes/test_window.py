@@ -33,3 +33,14 @@ def test_a_destination_that_has_become_slower_gets_its_window_back() -> None:
     for second in range(1, 20):
         window.record_answer(second, second + 1.0, in_flight=window.size, is_small=True)
     assert window.size > 10 * WINDOW_MIN
+
+
+def test_one_election_that_delays_two_rounds_refuses_no_write() -> None:
+    window = WriteWindow()
+    window.record_answer(0.0, 0.01, in_flight=1000, is_small=True)
+    for sent_at in (0.005, 0.1, 0.2):
+        window.record_answer(sent_at, 0.7, in_flight=1000, is_small=True)
+    assert window.time_needed < 0.2
+
+    window.record_answer(0.7, 1.4, in_flight=1000, is_small=True)
+    assert window.time_needed > 0.7
