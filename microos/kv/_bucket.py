@@ -516,7 +516,7 @@ class Bucket(Handle, Generic[T]):
                 key: (encode_key(key), self._encode_value(key, value))
                 for key, value in values.items()
             }
-            wait = await turn.wait(sum([len(data) for _, data in entries.values()]))
+            wait = await turn.wait(sum([len(name) + len(data) for name, data in entries.values()]))
             return await self._write_many(entries, ttl_ms, consistency, wait)
 
     @in_caller

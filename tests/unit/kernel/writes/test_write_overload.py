@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from random import Random
 
 import pytest
@@ -330,3 +331,19 @@ def test_overload_leaves_no_claim_of_a_cached_function_behind(
             assert await cluster[0].call(price, timeout=2.0) == (0 if fails else 5)
 
     run_cluster(scenario, 1, services=lambda _: [shop])
+
+
+def test_bulk_puts_of_tiny_values_do_not_flood_the_link_with_their_keys() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        writer = await start_writer(cluster, "durable", "follower")
+        throttle(cluster, 4 * CAPACITY)
+
+        async def put_many(number: int) -> None:
+            await cluster.sleep(number / 100)
+            await writer.bucket.put_many({f"{number}-{n}-{'k' * 100}": b"" for n in range(100)})
+
+        results = await gather([partial(put_many, number) for number in range(250)])
+
+        assert [result for result in results if isinstance(result, Exception)] == []
+
+    run_cluster(scenario, 3, settings=microos.Settings.lan())
