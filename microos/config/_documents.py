@@ -6,7 +6,7 @@ secrets from being replaced by plaintext. `_state_machine.py` applies the change
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
@@ -29,6 +29,7 @@ from microos.config._layers import (
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
+    DocumentWritten,
     PatchDocument,
     PutDocument,
 )
@@ -164,13 +165,19 @@ class ClusterDocuments:
         if timeout is not None:
             require_seconds("timeout", timeout)
         command = self.build_command(path, data, namespace, if_version, reason, secret)
-        log = self._kernel.log
+
+        def commit(time_left: float) -> Awaitable[DocumentWritten]:
+            return self._kernel.log.execute(ConfigStateMachine, command, timeout=time_left)
+
         with (
             self._kernel.telemetry.recorder.span("config", f"change {command.name}"),
             self._kernel.log_writes.turn("config changes", timeout, TIMEOUT) as turn,
         ):
-            time_left = await turn.wait(len(data or b""), may_retry=may_wait)
-            written = await log.execute(ConfigStateMachine, command, timeout=time_left)
+            size = len(data or b"")
+            if may_wait:
+                written = await turn.write(size, commit)
+            else:
+                written = await commit(await turn.wait(size))
         return written.version
 
     def build_command(

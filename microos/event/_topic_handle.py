@@ -213,13 +213,19 @@ class Topic(Handle, Generic[T]):
                 )
                 for i, value in enumerate(values)
             ]
+            if not must_queue:
+                return await self._store(records, due, turn.timeout)
             size = sum([len(record.data) for record in records])
-            time_left = await turn.wait(size) if must_queue else turn.timeout
+            return await turn.write(size, self._store, records, due)
 
-            if due is not None and records:
-                return await in_node(self._delays.store(records, due, time_left))
-            appended = await writer.append(self.name, records, time_left)
-            return appended.ids
+    @in_caller
+    async def _store(
+        self, records: list[EventRecord], due: float | None, timeout: float
+    ) -> list[str]:
+        if due is not None and records:
+            return await in_node(self._delays.store(records, due, timeout))
+        appended = await self._writer.append(self.name, records, timeout)
+        return appended.ids
 
     def _due_time(self, delay: Duration | None, at: Instant | None) -> float | None:
         """Return the Unix time to which a publication is delayed, or None if it isn't delayed."""

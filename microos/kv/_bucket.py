@@ -474,8 +474,9 @@ class Bucket(Handle, Generic[T]):
         with self._turn(self._kind("puts"), timeout) as turn:
             await turn.wait_to_encode(value)
             data = self._encode_value(key, value)
-            wait = await turn.wait(len(data))
-            return await self._put(key, data, ttl_ms, condition, version, consistency, wait)
+            return await turn.write(
+                len(data), self._put, key, data, ttl_ms, condition, version, consistency
+            )
 
     @in_caller
     async def put_many(
@@ -516,8 +517,8 @@ class Bucket(Handle, Generic[T]):
                 key: (encode_key(key), self._encode_value(key, value))
                 for key, value in values.items()
             }
-            wait = await turn.wait(sum([len(data) for _, data in entries.values()]))
-            return await self._write_many(entries, ttl_ms, consistency, wait)
+            size = sum([len(data) for _, data in entries.values()])
+            return await turn.write(size, self._write_many, entries, ttl_ms, consistency)
 
     @in_caller
     async def _write_many(
@@ -578,9 +579,9 @@ class Bucket(Handle, Generic[T]):
         condition = condition_of(if_absent=False, if_version=if_version)
         # A conditional delete is how a claim is released, and refusing that would block others.
         kind = self._kind("deletes") if condition is None else None
-        with self._turn(kind, timeout) as turn:
-            wait = await turn.wait()
-            return await self._put(
+
+        def send(wait: float) -> Awaitable[Version]:
+            return self._put(
                 key,
                 value=None,
                 ttl_ms=0,
@@ -589,6 +590,9 @@ class Bucket(Handle, Generic[T]):
                 consistency=consistency,
                 wait=wait,
             )
+
+        with self._turn(kind, timeout) as turn:
+            return await turn.write(0, send)
 
     @in_caller
     async def delete_many(
@@ -627,8 +631,9 @@ class Bucket(Handle, Generic[T]):
             raise TypeError(f"expected a list of keys, got {keys!r}; use delete() for a single key")
         entries = {key: (encode_key(key), None) for key in keys}
         with self._turn(self._kind("bulk deletes"), timeout) as turn:
-            wait = await turn.wait(sum([len(name) for name, _ in entries.values()]))
-            return await self._write_many(entries, ttl_ms=0, consistency=consistency, wait=wait)
+            size = sum([len(name) for name, _ in entries.values()])
+            no_ttl = 0
+            return await turn.write(size, self._write_many, entries, no_ttl, consistency)
 
     @in_caller
     async def update(
@@ -707,9 +712,11 @@ class Bucket(Handle, Generic[T]):
             turn.set_size(len(data))
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=data)
 
+        def send(wait: float) -> Awaitable[object]:
+            return in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
+
         with turn:
-            wait = await turn.wait(size=None)
-            await in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
+            await turn.write(None, send)
         # Each conflict leads to another attempt, so the last one is the one that was stored.
         return attempted_values[-1]
 
@@ -747,9 +754,12 @@ class Bucket(Handle, Generic[T]):
         """
         if self._can_increment(amount):
             new_ttl = validate_ttl(ttl)
+
+            def send(wait: float) -> Awaitable[int]:
+                return in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
+
             with self._turn(self._kind("increments"), timeout) as turn:
-                wait = await turn.wait()
-                return await in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
+                return await turn.write(0, send)
         # Converting a primitive value runs none of the application's code, so any thread may do it.
         executor = run_inline if self._codec.is_primitive else caller_executor()
         turn = self._turn(self._kind("updates"), timeout)
@@ -782,10 +792,13 @@ class Bucket(Handle, Generic[T]):
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=value_of(entry))
 
         encoded_key = encode_key(key)
+
+        def send(wait: float) -> Awaitable[object]:
+            return in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
+
         try:
             with self._turn(self._kind("updates"), timeout) as turn:
-                wait = await turn.wait(size=None)
-                await in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
+                await turn.write(None, send)
         except _KeyAbsentError:
             return False
         return True

@@ -776,20 +776,21 @@ class Lock(Handle):
             turn = writes.turn(kind, timeout, default_timeout=self._sync._settings.wait)
         else:
             turn = writes.turn(kind, None, default_timeout=timeout)
+        began_at = self._clock.now()
+        waiting_since = self._waiting_since
+
+        async def request(time_left: float) -> object:
+            if not self._has_own_wait:
+                # The default is for a lock that is held, so a task doesn't spend it on being shed.
+                self._waiting_since = waiting_since + self._clock.now() - began_at
+            return await log.execute(LockStateMachine, command, timeout=time_left, session=session)
 
         # Set the flags first, because the command may commit even if this task is cancelled.
         self._may_be_in_log = True
         self._is_request_applied = False
         try:
             with turn:
-                began_at = self._clock.now()
-                time_left = await turn.wait(parameter="wait")
-                if not self._has_own_wait:
-                    # The default is for a lock that is held, so don't spend it on being shed.
-                    self._waiting_since += self._clock.now() - began_at
-                result = await log.execute(
-                    LockStateMachine, command, timeout=time_left, session=session
-                )
+                result = await turn.write(0, request, parameter="wait")
         except UncertainError as error:
             # The caller needn't deal with the uncertainty. `_may_be_in_log` is still set, so
             # `_acquire_in` withdraws the request in case it was committed.

@@ -367,8 +367,7 @@ class Tasks(Handle):
             body = call if isinstance(call, bytes) else _encode_arguments(contract, *call)
             _check_arguments(contract, body)
             request = msgspec.structs.replace(template, arguments=body)
-            time_left = await turn.wait(len(body))
-            handle = await self._enqueue(contract, request, time_left)
+            handle = await turn.write(len(body), self._enqueue, contract, request)
         if self._store.after_enqueue is not None:  # Django's tests wait for the task here.
             await in_node(self._store.after_enqueue(handle))
 

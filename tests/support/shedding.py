@@ -8,6 +8,12 @@ from typing import Any
 import pytest
 
 from microos._base.overload.shedding import Admission, LoadShedder
+from microos._kernel.consensus.log import ReplicatedLog
+from microos._kernel.writes.backpressure import is_background_work
+from microos.errors import OverloadedError
+
+LEADER = "the leader"
+"""If this is `full`, a task's commands leave their node's queue, and are refused further on."""
 
 
 class Shedding:
@@ -26,3 +32,11 @@ class Shedding:
             return admit(shedder, *rest, **options)
 
         monkeypatch.setattr(LoadShedder, "admit", admit_unless_full)
+        submit = ReplicatedLog.submit
+
+        def submit_unless_full(log: ReplicatedLog, *rest: Any, **options: Any) -> Any:
+            if LEADER in self.full and is_background_work():
+                raise OverloadedError("the command was not sent: the leader's backlog is full")
+            return submit(log, *rest, **options)
+
+        monkeypatch.setattr(ReplicatedLog, "submit", submit_unless_full)

@@ -3,8 +3,7 @@
     with queue.turn("puts", timeout, default_timeout) as turn:
         await turn.wait_to_encode(value)
         data = encode(value)
-        time_left = await turn.wait(len(data))
-        await write(data, time_left)
+        await turn.write(len(data), put, key, data)
 
 A write that has room in the window starts at once, in its caller's thread. The others wait, first
 in first out, in one of two lanes. Each lane may fill the window, so neither holds up the other:
@@ -22,13 +21,13 @@ from __future__ import annotations
 
 import gc
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
 from types import FunctionType, ModuleType
-from typing import Self
+from typing import Self, TypeVar, TypeVarTuple
 
 from microos._base import limits
 from microos._base.concurrency import shared_state
@@ -50,6 +49,9 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+
+A = TypeVarTuple("A")
+R = TypeVar("R")
 
 KINDS_MAX = 1024
 """The number of kinds of writes whose latencies are remembered."""
@@ -283,6 +285,7 @@ class WriteQueue:
                     turn.admission.discard()
                     if isinstance(error, NoQuorumError):
                         self._shedder_of.cache_clear()  # No limit may outlast an outage.
+                turn.admission = None
 
             if self._unstarted:
                 self._release_keys(turn)
@@ -425,42 +428,60 @@ class Turn:
             await self._wait_in_lane()
 
     @in_caller
-    async def wait(
-        self, size: int | None = 0, *, may_retry: bool = True, parameter: str = "timeout"
-    ) -> float:
-        """Wait for the write's turn, and return its timeout in seconds.
+    async def write(
+        self,
+        size: int | None,
+        send: Callable[[*A, float], Awaitable[R]],
+        *arguments: *A,
+        parameter: str = "timeout",
+    ) -> R:
+        """Wait for the write's turn, and return the result of `send(*arguments, timeout)`.
+
+        A task or an event handler tries again if a small write is refused, whether here or further
+        on, as by a leader whose backlog is full. That is why we need `send`.
+
+        Args:
+            size: As for `wait`, which also lists the errors.
+            parameter: The name under which the application passed its timeout.
+        """
+        if (
+            not is_background_work()
+            or self.kind is None
+            or self.lane is not None
+            or (size or 0) > limits.SMALL_WRITE_MAX
+        ):
+            return await send(*arguments, await self.wait(size))
+
+        async def try_once(timeout: float) -> R:
+            self.timeout = timeout
+            with self:
+                return await send(*arguments, await self.wait(size))
+
+        queue = self._queue
+        return await queue._backpressure.run(
+            self.kind, try_once, self.own_timeout, self.default_timeout, queue._name, parameter
+        )
+
+    @in_caller
+    async def wait(self, size: int | None) -> float:
+        """Wait for the write's turn, once, and return its timeout in seconds.
 
         Send the write before you await anything else, or its key's next write could overtake it.
 
         Args:
             size: The bytes of the encoded value, or None if `set_size` will report them later.
-            may_retry: Whether background work waits here if the write is shed.
-            parameter: The name under which the application passed its timeout.
 
         Raises:
             OverloadedError: If the write was refused or gave up waiting.
             NoQuorumError: If it gave up because earlier writes get no response, or the node stops.
         """
-        queue = self._queue
         if self.lane is not None:  # It has had its turn in `wait_to_encode`.
             self.set_size(size or 0)
             return self._start()
 
         self.size = size
         is_large = size is not None and size > limits.SMALL_WRITE_MAX
-        if not is_large:
-            if self.kind is None:
-                return self.timeout
-            if may_retry and is_background_work():
-                return await queue._backpressure.run(
-                    self.kind,
-                    self._try_once,
-                    self.own_timeout,
-                    self.default_timeout,
-                    queue._name,
-                    parameter,
-                )
-        if queue._enter(self, is_large):
+        if (self.kind is None and not is_large) or self._queue._enter(self, is_large):
             return self.timeout
         await self._wait_in_lane()
         return self._start()
@@ -472,18 +493,6 @@ class Turn:
             if self.lane is not None:
                 queue._charge(self, self.lane, size, queue._now())
                 queue._admit_waiting()
-
-    @in_caller
-    async def _try_once(self, timeout: float) -> float:
-        self.timeout = timeout
-        try:
-            if self._queue._enter(self, is_large=False):
-                return timeout
-            await self._wait_in_lane()
-        except OverloadedError as error:
-            self._queue._leave(self, error)
-            raise
-        return self._start()
 
     @in_caller
     async def _wait_in_lane(self) -> None:

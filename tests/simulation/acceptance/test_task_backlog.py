@@ -12,7 +12,7 @@ import pytest
 
 import microos
 from microos import CircuitOpenError, OverloadedError, RemoteError, UncertainError, testing
-from tests.support.shedding import Shedding
+from tests.support.shedding import LEADER, Shedding
 
 pytestmark = pytest.mark.sim
 
@@ -259,6 +259,20 @@ WRITES: dict[str, Callable[[microos.Node], Awaitable[Any]]] = {
 def test_a_write_waits(kind: str, shedding: Shedding, seed: int) -> None:
     async def write() -> None:
         shedding.full.add(kind)
+        await WRITES[kind](microos.current_node())
+
+    error, seconds = run_in_task(write, shedding, seed)
+
+    assert error is None
+    assert OVERLOAD <= seconds < OVERLOAD + 2
+
+
+@pytest.mark.parametrize(
+    "kind", ["deletes in bucket counts", "config changes", "lock requests", "enqueues", "events"]
+)
+def test_a_write_waits_for_a_leader_that_is_full(kind: str, shedding: Shedding, seed: int) -> None:
+    async def write() -> None:
+        shedding.full.add(LEADER)
         await WRITES[kind](microos.current_node())
 
     error, seconds = run_in_task(write, shedding, seed)
