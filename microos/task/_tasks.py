@@ -366,8 +366,7 @@ class Tasks(Handle):
             await turn.wait_to_encode(call)
             body = call if isinstance(call, bytes) else _encode_arguments(contract, *call)
             _check_arguments(contract, body)
-            request = msgspec.structs.replace(template, arguments=body)
-            handle = await turn.write(len(body), self._enqueue, contract, request)
+            handle = await turn.write(len(body), self._enqueue, contract, template, body)
         if self._store.after_enqueue is not None:  # Django's tests wait for the task here.
             await in_node(self._store.after_enqueue(handle))
 
@@ -379,9 +378,9 @@ class Tasks(Handle):
 
     @in_caller
     async def _enqueue(
-        self, contract: TypedContract, request: EnqueueTask, timeout: float
+        self, contract: TypedContract, request: EnqueueTask, body: bytes, timeout: float
     ) -> TaskHandle[Any]:
-        """Give a request its ID and its trace context, commit it, and return the task's handle."""
+        """Give a request its arguments, ID and trace context, commit it, and return its handle."""
         name = contract.name
         # The ID is chosen here rather than by the state machine, so that the caller can learn it
         # even if the response is lost.
@@ -391,7 +390,9 @@ class Tasks(Handle):
         self._store.require_own_service(name)
 
         with self._kernel.telemetry.recorder.span("publish", name, {"task": id}) as span:
-            operation = msgspec.structs.replace(request, id=id, span=span.encode_event_context())
+            operation = msgspec.structs.replace(
+                request, id=id, arguments=body, span=span.encode_event_context()
+            )
             try:
                 result = await self._store.enqueue([operation], timeout)
             except UncertainError as error:
@@ -661,7 +662,7 @@ def _template(
     due = due_time(clock, delay, at)
     is_delayed = due > 0
     expiry = expiry_time(clock, expires)
-    dependencies = _references_to(after)
+    dependencies = () if isinstance(after, tuple) and not after else _references_to(after)
     if is_delayed and expiry is not None and expiry <= due:
         raise ValueError("the task would expire before it is due; raise `expires`")
 

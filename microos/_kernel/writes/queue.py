@@ -168,30 +168,28 @@ class WriteQueue:
     def _enter(self, turn: Turn, is_large: bool) -> bool:
         """Admit a write and return True, or else queue it, or raise `OverloadedError`."""
         with shared_state.lock:
-            now = turn.began_at = turn.waiting_since = self._now()
-            if not (self._small.admitted or self._large.admitted):
+            now = turn.began_at = self._now()
+            lane = self._small
+            if not (lane.admitted or self._large.admitted):
                 # An overload that has ended mustn't hold back the next burst.
                 self._window.restart(now)
                 if self._has_refused:
                     self._has_refused = False
                     self._shedder_of.cache_clear()
 
-            ahead = self._unstarted and [
-                next(reversed(self._unstarted[key])) for key in turn.keys if key in self._unstarted
-            ]
             # A small write that must follow a large one would hold up its own lane.
-            if is_large or (ahead and any(each.lane is self._large for each in ahead)):
+            ahead = self._unstarted and self._lanes_ahead_of(turn)
+            if is_large or (ahead and self._large in ahead):
                 lane = self._large
-            else:
-                lane = self._small
-                if turn.kind is not None and 0 < turn.timeout < inf:
-                    turn.admission = self._shedder_of(turn.kind).admit(now, turn.timeout)
-                    if turn.admission is None and self._is_reachable():
-                        raise _overloaded(turn.kind)
+            elif turn.kind is not None and 0 < (timeout := turn.timeout) < inf:
+                admission = turn.admission = self._shedder_of(turn.kind).admit(now, timeout)
+                if admission is None and self._is_reachable():
+                    raise _overloaded(turn.kind)
 
             turn.lane = lane
             if not (lane.waiting or ahead) and self._admit(turn, lane, now):
                 return True
+            turn.waiting_since = now
             if len(lane.waiting) >= limits.WAITING_WRITES_MAX:
                 lane.drops += 1
                 raise OverloadedError(
@@ -206,17 +204,23 @@ class WriteQueue:
             self._admit_waiting()
             return False
 
+    def _lanes_ahead_of(self, turn: Turn) -> list[_Lane | None]:
+        """Return the lane of the last unstarted write of each of a new write's keys."""
+        lines = [self._unstarted[key] for key in turn.keys if key in self._unstarted]
+        return [next(reversed(line)).lane for line in lines]
+
     def _admit(self, turn: Turn, lane: _Lane, now: float) -> bool:
         """Give a write its share of the window, and return False if there is no room."""
         size = turn.size
         if lane is self._small:
-            if not self._window.allows(lane.in_flight, now, has_waited=bool(lane.waiting)):
+            if not self._window.allows(lane.in_flight, now, lane.waiting):
                 return False
             # An update learns its size after its read. Until then it may be waiting for its key or
             # for the application's function, so it only reserves room when that is scarce.
             if size is None:
                 is_scarce = lane.waiting or now < self._window.congested_until
                 size = limits.SMALL_WRITE_MAX if is_scarce else 0
+            other = self._large.in_flight
         else:
             # Two writes are always admitted, so that one which is stuck, or which consists of many
             # batches, can't hold up all the others.
@@ -225,16 +229,14 @@ class WriteQueue:
                 size = window // 2
             if len(lane.admitted) >= 2 and lane.in_flight + size > window:
                 return False
-        self._charge(turn, lane, size, now)
-        return True
+            size = min(size, self._large_max // 2)  # A bulk write is sent a part at a time.
+            other = self._small.in_flight
 
-    def _charge(self, turn: Turn, lane: _Lane, size: int, now: float) -> None:
-        """Count a write as in flight from now on. Only a part of a bulk write ever is at once."""
-        share = REQUEST_BYTES + min(size, self._large_max // 2)
-        lane.in_flight += share - lane.admitted.get(turn, 0)
-        lane.admitted[turn] = share
+        share = lane.admitted[turn] = REQUEST_BYTES + size
+        in_flight = lane.in_flight = lane.in_flight + share
         turn.sent_at = now
-        turn.in_flight = max(self._small.in_flight, self._large.in_flight)
+        turn.in_flight = max(in_flight, other)
+        return True
 
     def _admit_waiting(self) -> None:
         """Admit the oldest writes of each lane, for as long as there is room."""
@@ -273,32 +275,36 @@ class WriteQueue:
     def _leave(self, turn: Turn, error: BaseException | None) -> None:
         """Give up a place in a lane or in the window, and learn from the outcome. Idempotent."""
         with shared_state.lock:
-            lane, turn.lane = turn.lane, None
+            lane = turn.lane
             if lane is None:
                 return
+            turn.lane = None
             now = self._now()
-            is_answered = error is None or isinstance(error, ConflictError)
-            if turn.admission is not None:
-                if is_answered or isinstance(error, OverloadedError):
-                    turn.admission.end(now, is_answered)
+            share = lane.admitted.pop(turn, 0)
+            if share:
+                lane.in_flight -= share
+            elif turn in lane.waiting:
+                self._dequeue(turn, lane)
+            if self._unstarted:
+                self._release_keys(turn)
+
+            if error is None or isinstance(error, ConflictError):
+                if turn.admission is not None:
+                    turn.admission.end(now)
+                if share:
+                    is_small = lane is self._small
+                    self._window.record_answer(turn.sent_at, now, turn.in_flight, is_small)
+                    if not is_small:
+                        self._moved_at = now
+            elif turn.admission is not None:
+                if isinstance(error, OverloadedError):
+                    turn.admission.end(now, is_finished=False)
                 else:
                     turn.admission.discard()
                     if isinstance(error, NoQuorumError):
                         self._shedder_of.cache_clear()  # No limit may outlast an outage.
-                turn.admission = None
-
-            if self._unstarted:
-                self._release_keys(turn)
-            if turn in lane.admitted:
-                lane.in_flight -= lane.admitted.pop(turn)
-                is_small = lane is self._small
-                # A rejection, as at a quota, shows that the lane moves, but not how fast.
-                if not is_small and (is_answered or isinstance(error, RejectedError)):
-                    self._moved_at = now
-                if is_answered:
-                    self._window.record_answer(turn.sent_at, now, turn.in_flight, is_small)
-            elif turn in lane.waiting:
-                self._dequeue(turn, lane)
+            elif share and lane is self._large and isinstance(error, RejectedError):
+                self._moved_at = now  # A rejection shows that the lane moves, but not how fast.
 
             if self._small.waiting or self._large.waiting:
                 self._admit_waiting()
@@ -423,8 +429,11 @@ class Turn:
         Once the queue holds `WAITING_WRITE_BYTES_MAX`, a large value waits for its turn here.
         """
         queue = self._queue
-        is_full = queue._waiting_bytes > limits.WAITING_WRITE_BYTES_MAX
-        if is_full and _looks_large(value) and not queue._enter(self, is_large=True):
+        if (
+            queue._waiting_bytes > limits.WAITING_WRITE_BYTES_MAX
+            and _looks_large(value)
+            and not queue._enter(self, is_large=True)
+        ):
             await self._wait_in_lane()
 
     @in_caller
@@ -452,12 +461,8 @@ class Turn:
         ):
             return await send(*arguments, await self.wait(size))
 
-        async def try_once(timeout: float) -> R:
-            self.timeout = timeout
-            with self:
-                return await send(*arguments, await self.wait(size))
-
         queue = self._queue
+        try_once = partial(self._try_once, size, partial(send, *arguments))
         return await queue._backpressure.run(
             self.kind, try_once, self.own_timeout, self.default_timeout, queue._name, parameter
         )
@@ -490,9 +495,22 @@ class Turn:
         """Report the size of an admitted write that is now being sent. Thread-safe."""
         queue = self._queue
         with shared_state.lock:
-            if self.lane is not None:
-                queue._charge(self, self.lane, size, queue._now())
+            lane = self.lane
+            if lane is not None:
+                share = REQUEST_BYTES + min(size, queue._large_max // 2)
+                lane.in_flight += share - lane.admitted.get(self, 0)
+                lane.admitted[self] = share
+                self.sent_at = queue._now()
+                self.in_flight = max(queue._small.in_flight, queue._large.in_flight)
                 queue._admit_waiting()
+
+    @in_caller
+    async def _try_once(
+        self, size: int | None, send: Callable[[float], Awaitable[R]], timeout: float
+    ) -> R:
+        self.timeout = timeout
+        with self:
+            return await send(await self.wait(size))
 
     @in_caller
     async def _wait_in_lane(self) -> None:

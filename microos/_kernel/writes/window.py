@@ -14,6 +14,7 @@ Source: Wei, Jin, Low, Hegde, "FAST TCP" (IEEE/ACM Transactions on Networking, 2
 
 from __future__ import annotations
 
+from collections.abc import Sized
 from math import inf
 
 from microos._base import limits
@@ -26,6 +27,9 @@ BURST_MAX = 128 * limits.KIB
 
 DELAY_MAX = 0.15
 """The seconds of queueing that a window aims for, which is too short to cause an election."""
+
+QUICK = 0.05
+"""A latency of fewer seconds is no sign of a queue."""
 
 GROWTH_MAX = 1.5
 """A window grows by at most this factor in one round trip."""
@@ -79,10 +83,10 @@ class WriteWindow:
         self._in_flight = 0.0
         """The most bytes in flight that a write of this round has met."""
 
-    def allows(self, in_flight: float, now: float, has_waited: bool) -> bool:
+    def allows(self, in_flight: float, now: float, waiting: Sized) -> bool:
         """Return whether a small write may be sent. If so, the caller must send it."""
         if in_flight < self.size:
-            if not has_waited:
+            if not waiting:
                 self._burst_began_at = inf
             return True
         # A burst shouldn't have to wait for the window to grow. But if writes keep arriving faster
@@ -98,7 +102,15 @@ class WriteWindow:
         latency = now - sent_at
         self._answered_at = now
         if latency < self._baseline:
-            self._baseline = min(latency, inf if is_small else self._baseline_max, self._baseline)
+            self._baseline = latency if is_small else min(latency, self._baseline_max)
+        # Only an optimization: an answer that is as quick as those before it, to a write that had
+        # plenty of room, would change neither the size nor, noticeably, `time_needed`.
+        if (
+            latency + self._latency + self._last_latency < QUICK
+            and GROWTH_MAX * in_flight < self.size
+        ):
+            return
+
         if sent_at >= self._round_began_at:
             self._round_began_at = now
             self._last_latency = self._latency

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from copy import copy
 from functools import partial
+from itertools import islice
 from math import inf
 
 import msgspec
@@ -209,25 +210,19 @@ class CommandSender:
         first = next(waiting)
 
         # The leader's endpoint takes a single command, and sessions are opened one at a time.
-        if first.at_leader or queue.session is None:
+        if len(queue.waiting) == 1 or first.at_leader or queue.session is None:
             del queue.waiting[first]
             return [first]
 
         # A batch has the deadline of its first command, so the others' must be close to it.
-        time_left = first.deadline - self._scheduler.now()
-        latest_deadline = first.deadline + DEADLINE_SLACK * time_left
+        earliest = first.deadline
+        latest = earliest + DEADLINE_SLACK * (earliest - self._scheduler.now())
 
         commands = [first]
-        size = len(first.body)
-        for command in waiting:
-            size += len(command.body)
-            fits = (
-                len(commands) < limits.COMMAND_BATCH_SIZE
-                and size <= limits.COMMAND_BATCH_BYTES
-                and not command.at_leader
-                and first.deadline <= command.deadline <= latest_deadline
-            )
-            if not fits:
+        room = limits.COMMAND_BATCH_BYTES - len(first.body)
+        for command in islice(waiting, limits.COMMAND_BATCH_SIZE - 1):
+            room -= len(command.body)
+            if room < 0 or command.at_leader or not earliest <= command.deadline <= latest:
                 break  # The commands behind this one must not overtake it.
             commands.append(command)
 
