@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import gc
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
@@ -213,7 +213,7 @@ class WriteQueue:
         """Give a write its share of the window, and return False if there is no room."""
         size = turn.size
         if lane is self._small:
-            if not self._window.allows(lane.in_flight, now, lane.waiting):
+            if not self._window.allows(lane.in_flight, now, has_waited=bool(lane.waiting)):
                 return False
             # An update learns its size after its read. Until then it may be waiting for its key or
             # for the application's function, so it only reserves room when that is scarce.
@@ -462,7 +462,7 @@ class Turn:
             return await send(*arguments, await self.wait(size))
 
         queue = self._queue
-        try_once = partial(self._try_once, size, partial(send, *arguments))
+        try_once = partial(self._try_once, size, send, arguments)
         return await queue._backpressure.run(
             self.kind, try_once, self.own_timeout, self.default_timeout, queue._name, parameter
         )
@@ -506,11 +506,15 @@ class Turn:
 
     @in_caller
     async def _try_once(
-        self, size: int | None, send: Callable[[float], Awaitable[R]], timeout: float
+        self,
+        size: int | None,
+        send: Callable[..., Awaitable[R]],
+        arguments: Iterable[object],
+        timeout: float,
     ) -> R:
         self.timeout = timeout
         with self:
-            return await send(await self.wait(size))
+            return await send(*arguments, await self.wait(size))
 
     @in_caller
     async def _wait_in_lane(self) -> None:

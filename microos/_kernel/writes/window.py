@@ -14,7 +14,6 @@ Source: Wei, Jin, Low, Hegde, "FAST TCP" (IEEE/ACM Transactions on Networking, 2
 
 from __future__ import annotations
 
-from collections.abc import Sized
 from math import inf
 
 from microos._base import limits
@@ -83,10 +82,10 @@ class WriteWindow:
         self._in_flight = 0.0
         """The most bytes in flight that a write of this round has met."""
 
-    def allows(self, in_flight: float, now: float, waiting: Sized) -> bool:
+    def allows(self, in_flight: float, now: float, has_waited: bool) -> bool:
         """Return whether a small write may be sent. If so, the caller must send it."""
         if in_flight < self.size:
-            if not waiting:
+            if not has_waited:
                 self._burst_began_at = inf
             return True
         # A burst shouldn't have to wait for the window to grow. But if writes keep arriving faster

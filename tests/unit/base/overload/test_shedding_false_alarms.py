@@ -57,7 +57,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch) -> Simulate:
             is_admitted = False
             try:
                 with node._kernel.log_writes.turn("puts", None, BUDGET) as turn:
-                    await turn.wait()
+                    await turn.wait(0)
                     is_admitted = True
                     await work()
                     if kind == "queued writes" and trio.current_time() > started + BUDGET:
