@@ -27,6 +27,9 @@ BURST_MAX = 128 * limits.KIB
 DELAY_MAX = 0.15
 """The seconds of queueing that a window aims for, which is too short to cause an election."""
 
+QUICK = 0.05
+"""A latency of fewer seconds is no sign of a queue."""
+
 GROWTH_MAX = 1.5
 """A window grows by at most this factor in one round trip."""
 
@@ -103,7 +106,15 @@ class WriteWindow:
         latency = now - sent_at
         self._answered_at = now
         if latency < self._baseline:
-            self._baseline = min(latency, inf if is_small else self._baseline_max, self._baseline)
+            self._baseline = latency if is_small else min(latency, self._baseline_max)
+        # Only an optimization: an answer that is as quick as those before it, to a write that had
+        # plenty of room, would change neither the size nor, noticeably, `time_needed`.
+        if (
+            latency + self._latency + self._last_latency < QUICK
+            and GROWTH_MAX * in_flight < self.size
+        ):
+            return
+
         if sent_at >= self._round_began_at:
             self._round_began_at = now
             self._last_latency = self._latency
