@@ -1,7 +1,7 @@
 """The rules of the queue in which writes wait, with a destination that takes a fixed time."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,9 +11,11 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from microos._base import limits
+from microos._base.overload.shedding import Admission, LoadShedder
 from microos._base.timing.clock import SystemClock
+from microos._kernel.execution.handle import HandlerDeadline, current_deadline
 from microos._kernel.execution.scheduler import TrioScheduler
-from microos._kernel.writes.queue import WriteQueue
+from microos._kernel.writes.queue import WriteQueue, never_refused
 from microos._kernel.writes.window import BURST_MAX, LOG_BASELINE_MAX
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
 from tests.support.tuning import set_limits
@@ -41,6 +43,7 @@ class Writes:
             large_max=window_max,
             baseline_max=LOG_BASELINE_MAX,
         )
+        self.now = scheduler.now
         self._nursery = nursery
         self.sent: dict[object, tuple[Any, float]] = {}
         """Each write's value and timeout, in the order in which they were sent."""
@@ -200,17 +203,21 @@ async def test_a_cancelled_write_gives_up_its_place(autojump_clock: MockClock) -
         assert list(writes.sent) == ["stuck", "slow", "last"]
 
 
-async def test_the_batches_of_a_bulk_write_keep_the_queue_from_timing_out(
-    autojump_clock: MockClock,
+@pytest.mark.parametrize(
+    ("size", "errors"),
+    [(limits.EVENT_BATCH_BYTES, {}), (len(SMALL), {"waiting": OverloadedError})],
+)
+async def test_the_batches_of_a_bulk_write_keep_the_queue_from_timing_out_but_small_writes_do_not(
+    autojump_clock: MockClock, size: int, errors: dict[str, type[Exception]]
 ) -> None:
     async with open_writes() as writes:
         for name in ["bulk", "more bulk", "waiting"]:
             await writes.start(name, takes=12.0)
         for _ in range(3):
             await trio.sleep(3.0)
-            writes.queue.report_progress(limits.EVENT_BATCH_BYTES)
+            writes.queue.report_progress(size)
 
-    assert writes.errors == {}
+    assert writes.errors == errors
 
 
 async def test_writes_that_never_leave_the_window_do_not_block_it_forever(
@@ -244,8 +251,10 @@ async def test_unanswered_writes_hold_back_the_next_but_not_the_platforms_or_a_l
         for number in range(BURST + 1):
             await writes.start(number, SMALL)
         await writes.start("renewal", SMALL, kind=None)
+        with never_refused():
+            await writes.start("release", SMALL)
         await writes.start("large")
-        assert list(writes.sent) == [*range(BURST), "renewal", "large"]
+        assert list(writes.sent) == [*range(BURST), "renewal", "release", "large"]
 
     assert writes.sent[BURST][1] == pytest.approx(DEFAULT_TIMEOUT - 1.0, abs=0.1)
 
@@ -273,3 +282,69 @@ async def test_a_small_write_whose_turn_comes_too_late_is_never_sent(
     assert set(writes.errors.values()) == {error}
     assert writes.errors.keys() == set(range(10 * BURST)) - writes.sent.keys()
     assert all(time_left > takes for _, time_left in writes.sent.values())
+
+
+@pytest.mark.parametrize(("time_left", "is_sent"), [(0.5, False), (-0.5, True)])
+async def test_a_small_write_gives_up_at_its_handlers_deadline_unless_it_is_cleaning_up(
+    autojump_clock: MockClock, time_left: float, is_sent: bool
+) -> None:
+    async with open_writes() as writes:
+        for number in range(BURST):
+            await writes.start(number, SMALL)
+        token = current_deadline.set(HandlerDeadline(writes.now() + time_left, writes.now))
+        await writes.start("in a handler", SMALL)
+        current_deadline.reset(token)
+
+    assert ("in a handler" in writes.sent) == is_sent
+
+
+async def test_an_overload_that_has_ended_does_not_hold_back_the_next_burst(
+    autojump_clock: MockClock,
+) -> None:
+    async with open_writes() as writes:
+        await writes.start("quick", SMALL, takes=0.01)
+        await trio.sleep(0.005)
+        for number in range(BURST):
+            await writes.start(("slow", number), SMALL, takes=2.0)
+        await trio.sleep(2.1)
+
+        for number in range(BURST):
+            await writes.start(number, SMALL)
+        assert writes.sent.keys() >= set(range(BURST))
+
+
+@pytest.mark.parametrize(("size", "is_sent"), [(0, True), (None, False)])
+async def test_an_update_that_has_waited_needs_time_for_its_read_too(
+    autojump_clock: MockClock, size: int | None, is_sent: bool
+) -> None:
+    async with open_writes() as writes:
+        for number in range(3 * BURST):
+            await writes.start(number, SMALL, timeout=200.0)
+
+        with suppress(OverloadedError), writes.queue.turn("updates", 4.5, DEFAULT_TIMEOUT) as turn:
+            writes.sent["last"] = None, await turn.wait(size)
+
+    assert ("last" in writes.sent) == is_sent
+
+
+@pytest.mark.parametrize(("error", "is_sent"), [(NoQuorumError("no leader"), True), (None, False)])
+async def test_shedding_does_not_outlast_an_outage(
+    autojump_clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+    error: MicroosError | None,
+    is_sent: bool,
+) -> None:
+    class ShedsAfterOne(LoadShedder):
+        is_shedding = False
+
+        def admit(self, now: float, budget: float, *_: Any, **__: Any) -> Admission | None:
+            was_shedding, self.is_shedding = self.is_shedding, True
+            return None if was_shedding else super().admit(now, budget)
+
+    monkeypatch.setattr("microos._kernel.writes.queue.LoadShedder", ShedsAfterOne)
+    async with open_writes() as writes:
+        await writes.start("first", SMALL, error=error)
+        await trio.sleep(2.0)
+        await writes.start("later", SMALL)
+
+    assert ("later" in writes.sent) == is_sent

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from microos._kernel.writes.window import BURST_MAX, DELAY_MAX, WINDOW_MIN, WriteWindow
+from microos._kernel.writes.window import BURST_MAX, DELAY_MAX, GROWTH_MAX, WINDOW_MIN, WriteWindow
 
 
 def test_a_trickle_over_a_jittery_link_does_not_hold_up_the_next_burst() -> None:
@@ -33,3 +33,19 @@ def test_a_destination_that_has_become_slower_gets_its_window_back() -> None:
     for second in range(1, 20):
         window.record_answer(second, second + 1.0, in_flight=window.size, is_small=True)
     assert window.size > 10 * WINDOW_MIN
+
+
+def test_one_quick_answer_does_not_release_the_whole_queue() -> None:
+    window = WriteWindow()
+    window.record_answer(0.0, 0.001, in_flight=WINDOW_MIN, is_small=True)
+    assert WINDOW_MIN < window.size <= GROWTH_MAX * WINDOW_MIN
+
+
+def test_one_slow_round_as_in_an_election_is_no_reason_to_refuse_writes() -> None:
+    window = WriteWindow()
+    window.record_answer(0.0, 0.01, in_flight=1000, is_small=True)
+    window.record_answer(1.0, 3.0, in_flight=1000, is_small=True)
+    assert window.time_needed < 0.1
+
+    window.record_answer(3.0, 5.0, in_flight=1000, is_small=True)
+    assert window.time_needed > 2.0
