@@ -29,16 +29,13 @@ class TransferWindow:
     Args:
         size_max: The largest window, in bytes.
         delay_max: The limit on the queueing delay, in seconds.
-        baseline_max: The longest round trip, in seconds, that may count as free of queueing.
     """
 
-    def __init__(
-        self, size_max: int, delay_max: float = BACKGROUND_DELAY, baseline_max: float = inf
-    ) -> None:
+    def __init__(self, size_max: int, delay_max: float = BACKGROUND_DELAY) -> None:
         self.size = min(WINDOW_MIN, size_max)
         self._size_max = size_max
         self._delay_max = delay_max
-        self._round_trip_min = baseline_max
+        self._round_trip_min = inf
         self._halved_at = -inf
         self._may_grow = True
 

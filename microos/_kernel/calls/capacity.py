@@ -89,10 +89,6 @@ class WeightedSemaphore:
         if self._waiting:
             self._grant_waiting()
 
-    def resize(self, total: int) -> None:
-        """Change the number of units. Waiting callers notice at the next `release`."""
-        self._total = total
-
     def _grant_waiting(self) -> None:
         """Take units on behalf of the callers at the front of the queue, and wake them."""
         waiting = self._waiting
