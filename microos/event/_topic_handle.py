@@ -71,7 +71,8 @@ class Topic(Handle, Generic[T]):
         """Publish an event, and wait until a majority of the voters has stored it.
 
         Args:
-            value: The payload, of the topic's type and at most 1 MiB when encoded.
+            value: The payload, of the topic's type and at most 1 MiB when encoded. Leave it
+                unchanged until the call returns: in a burst, a large one is read in its turn.
             key: The partition key, up to 256 characters. A consumer group handles events with the
                 same key in order. By default the event has no key and is unordered.
             id: An idempotency key, up to 256 characters. If an event with the same ID was published

@@ -436,7 +436,8 @@ class Bucket(Handle, Generic[T]):
 
         Args:
             key: The key, as a string or bytes.
-            value: A value of the bucket's type.
+            value: A value of the bucket's type. Leave it unchanged until the call returns, because
+                in a burst, a large one is only read when its turn comes.
             ttl: Seconds until the value expires, rounded up to a millisecond, or `math.inf` for no
                 expiry. Defaults to the bucket's TTL.
             if_absent: If true, write only if the key doesn't exist. Defaults to False.

@@ -173,7 +173,8 @@ class Tasks(Handle):
 
         Args:
             task: A function declared with `Service.task`, or a stub from `microos.remote`.
-            arguments: The function's arguments, at most 1 MiB when encoded.
+            arguments: The function's arguments, at most 1 MiB when encoded. Leave them
+                unchanged until the call returns: in a burst, large ones are read in their turn.
             keywords: The function's keyword arguments. As a shorthand, the options of
                 `with_options` (`id`, `delay`, `at`, `priority`, `expires`, `after`, `replace` and
                 `timeout`) are accepted here too. A parameter with such a name takes precedence,

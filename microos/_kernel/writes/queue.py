@@ -29,6 +29,8 @@ from math import inf
 from types import FunctionType, ModuleType
 from typing import Self, TypeVar, TypeVarTuple
 
+import msgspec
+
 from microos._base import limits
 from microos._base.concurrency import shared_state
 from microos._base.concurrency.callbacks import do_nothing
@@ -356,7 +358,7 @@ class WriteQueue:
         return inf if may_start else max(turn.waiting_since, self._moved_at) + turn.timeout
 
     def _refuse(self, turn: Turn, lane: _Lane) -> UnavailableError:
-        """Count a write that gives up waiting, and return its error."""
+        """Return the error for a write that gives up, and free its lane of overdue writes."""
         now = self._now()
         lane.drops += 1
         if lane is self._small and not self._window.is_silent(now):
@@ -559,8 +561,12 @@ def _looks_large(value: object) -> bool:
     while parts and size <= limits.SMALL_WRITE_MAX:
         part = parts.pop()
         size += 1
-        if isinstance(part, str | bytes | bytearray | memoryview):
+        if isinstance(part, str | bytes | bytearray | memoryview | msgspec.Raw):
             size += len(part)
+        elif isinstance(part, int | float):
+            size += 8
+        elif isinstance(part, dict):
+            parts += [*part, *part.values()]  # `get_referents` would skip keys that are strings.
         elif not isinstance(part, type | ModuleType | FunctionType):
             parts += gc.get_referents(part)  # These are the items or attributes of any object.
     return size > limits.SMALL_WRITE_MAX

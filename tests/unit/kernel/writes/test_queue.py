@@ -136,13 +136,22 @@ async def test_a_small_write_overtakes_all_but_those_with_its_key(
         assert list(writes.sent) == ["a", "b", "other", "c", "after c", "e", "f", "long after c"]
 
 
+@pytest.mark.parametrize(
+    "pages",
+    [
+        pytest.param([LARGE], id="bytes"),
+        pytest.param([0.5] * 3000, id="floats"),
+        pytest.param({"k" * 30_000: None}, id="keys"),
+        pytest.param(msgspec.Raw(msgspec.msgpack.encode(LARGE)), id="raw"),
+    ],
+)
 async def test_waiting_writes_hold_a_bounded_number_of_encoded_values(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, pages: object
 ) -> None:
-    set_limits(monkeypatch, WAITING_WRITE_BYTES_MAX=3 * len(LARGE))
+    set_limits(monkeypatch, WAITING_WRITE_BYTES_MAX=3 * len(msgspec.msgpack.encode(pages)))
     async with open_writes() as writes:
         for number in range(20):
-            await writes.start(number, {"pages": [LARGE]})
+            await writes.start(number, {"pages": pages})
         await writes.start("small", {"pages": [b"small"]})
 
         # Two are in flight, and the third that waits exceeds the bound.
