@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from threading import RLock
+from threading import RLock, get_ident
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -21,6 +21,9 @@ os.register_at_fork(before=lock.acquire, after_in_parent=lock.release, after_in_
 
 is_held: Callable[[], bool] = lock._is_owned  # type: ignore[attr-defined]
 """Returns whether this thread holds the lock, which only a signal handler can observe."""
+
+thread_id = get_ident
+"""Tells apart the threads that share some state. The simulator has only one."""
 
 
 def wait_unlocked(wait: Callable[..., T], **options: object) -> T:

@@ -26,9 +26,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
-from threading import get_ident
 from types import FunctionType, ModuleType
 from typing import Self, TypeVar, TypeVarTuple
+
+import msgspec
 
 from microos._base import limits
 from microos._base.concurrency import shared_state
@@ -364,7 +365,7 @@ class WriteQueue:
             )
             if in_flight < self._window.size and self._is_reachable():
                 self._dequeue(turn, lane)
-                self._charge(turn, lane, turn.size or 0, now)
+                turn.set_size(turn.size or 0)
             return now + DELAY_MAX
 
     def _give_up_at(self, turn: Turn, lane: _Lane, may_start: bool) -> float:
@@ -381,7 +382,7 @@ class WriteQueue:
         return inf if may_start else max(turn.waiting_since, self._moved_at) + turn.timeout
 
     def _refuse(self, turn: Turn, lane: _Lane) -> UnavailableError:
-        """Count a write that gives up waiting, and return its error."""
+        """Return the error for a write that gives up, and free its lane of overdue writes."""
         now = self._now()
         lane.drops += 1
         if lane is self._small and not self._window.is_silent(now):
@@ -440,7 +441,7 @@ class Turn:
         self.default_timeout = default_timeout
         self.timeout = default_timeout if timeout is None else timeout
         self.keys = keys
-        self.thread = get_ident()
+        self.thread = shared_state.thread_id()
 
     def __enter__(self) -> Self:
         return self
@@ -585,8 +586,12 @@ def _looks_large(value: object) -> bool:
     while parts and size <= limits.SMALL_WRITE_MAX:
         part = parts.pop()
         size += 1
-        if isinstance(part, str | bytes | bytearray | memoryview):
+        if isinstance(part, str | bytes | bytearray | memoryview | msgspec.Raw):
             size += len(part)
+        elif isinstance(part, int | float):
+            size += 8
+        elif isinstance(part, dict):
+            parts += [*part, *part.values()]  # `get_referents` would skip keys that are strings.
         elif not isinstance(part, type | ModuleType | FunctionType):
             parts += gc.get_referents(part)  # These are the items or attributes of any object.
     return size > limits.SMALL_WRITE_MAX
