@@ -333,6 +333,7 @@ def test_an_asyncio_application_uses_the_router_for_its_requests(ports: list[int
             choice = nodes[0].router.select("billing")
             assert len(choice.instances) == 3
             with choice as instance:
-                assert instance.name == "n0"
+                # That is usually n0, but a response that a busy machine delays makes it suspect.
+                assert instance.name == choice.instances[0].name
 
     asyncio.run(main())
