@@ -14,7 +14,8 @@ in first out, in one of two lanes. Each lane may fill the window, so neither hol
 | On arrival | shed if their kind is overloaded | always accepted |
 | Their default timeout | includes the wait | only limits how long the lane may stand still |
 
-A write that gives up in the queue has certainly had no effect.
+A small write only leaves out of turn to pass those of a blocked event loop. A write that gives up
+in the queue has certainly had no effect.
 """
 
 from __future__ import annotations
@@ -358,6 +359,9 @@ class WriteQueue:
             patience = self._window.time_needed + SILENCE_MAX
             if now < oldest.sent_at + patience:
                 return oldest.sent_at + patience
+            # A write that can't start yet would take the room that its key's earlier write needs.
+            if any(next(iter(self._unstarted[key])) is not turn for key in turn.keys):
+                return inf  # `_release_keys` wakes it.
             in_flight = sum(
                 share
                 for each, share in lane.admitted.items()

@@ -16,7 +16,7 @@ from microos._base.timing.clock import SystemClock
 from microos._kernel.execution.handle import HandlerDeadline, current_deadline
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.writes.queue import WriteQueue, never_refused
-from microos._kernel.writes.window import BURST_MAX, LOG_BASELINE_MAX
+from microos._kernel.writes.window import BURST_MAX, DELAY_MAX, LOG_BASELINE_MAX, SILENCE_MAX
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
 from tests.support.tuning import set_limits
 
@@ -374,3 +374,22 @@ async def test_shedding_does_not_outlast_an_outage(
         await writes.start("later", SMALL)
 
     assert ("later" in writes.sent) == is_sent
+
+
+async def test_the_writes_of_one_key_pass_a_blocked_event_loop_in_order(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_writes() as writes:
+        with monkeypatch.context() as patch:
+            patch.setattr("microos._base.concurrency.shared_state.thread_id", lambda: -1)
+            for number in range(2 * BURST):
+                await writes.start(str(number), SMALL, takes=60.0, timeout=60.0)
+
+        # The first write finds no room yet, and the others arrive before it looks again.
+        await trio.sleep_until(SILENCE_MAX)
+        await writes.start(0, SMALL, takes=0.01, key="key")
+        await trio.sleep(DELAY_MAX / 2)
+        for number in range(1, 10):
+            await writes.start(number, SMALL, takes=0.01, key="key")
+
+    assert [name for name in writes.sent if isinstance(name, int)] == list(range(10))
