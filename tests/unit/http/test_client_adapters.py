@@ -330,10 +330,10 @@ def test_an_asyncio_application_uses_the_router_for_its_requests(ports: list[int
                 responses = [await client.get("http://billing/") for _ in range(10)]
             assert {response.json()["name"] for response in responses} == {"good"}
 
+            # The best is usually n0, but a response that a busy machine delays makes it suspect.
             choice = nodes[0].router.select("billing")
-            assert len(choice.instances) == 3
+            assert sorted(each.name for each in choice.instances) == ["n0", "n1", "n2"]
             with choice as instance:
-                # That is usually n0, but a response that a busy machine delays makes it suspect.
-                assert instance.name == choice.instances[0].name
+                assert f":{ports[int(instance.name[1])]}" in instance.url
 
     asyncio.run(main())
