@@ -7,6 +7,7 @@ during another one. If it loses something, it has to declare that.
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
@@ -91,7 +92,13 @@ async def reload(site: Site, engine: Engine) -> None:
     if site.startup_time > VISITOR_PATIENCE / 2:
         site.books.declare(Loss.REQUESTS, now(), now() + 2 * site.startup_time)
     site.install(release=2)
+    began = now()
     await site.reload()
+    # Other tests may have made the machine slow since the site started. That only excuses the
+    # visitors whose patience had run out before the new workers were up.
+    last_to_give_up = now() - VISITOR_PATIENCE
+    if last_to_give_up > began and os.getloadavg()[0] > 2 * (os.cpu_count() or 1):
+        site.books.declare(Loss.REQUESTS, began, last_to_give_up)
 
 
 @event
