@@ -25,12 +25,16 @@ from tests.support.pairs.shop import FORBIDDEN_BUCKET
 
 MONTH = 31 * 86_400.0
 
+BACKLOG = 400
+REPRICE = microos.remote("orders.reprice", returns=None)
+
 
 @dataclass
 class World:
     clusters: Clusters
     sites: list[Site]
     backups_have_events: bool = False
+    has_had_backlog: bool = False
 
     @property
     def eu(self) -> Site:
@@ -265,6 +269,8 @@ async def _restore_after(world: World, disaster: Callable[[], Awaitable[None]]) 
             await disaster()
             await site.operate(lambda node: _restore(site, node, backup))
         lost.until = now()
+        if world.has_had_backlog:  # The backup may have brought it back, even after it had drained.
+            await _wait_out_backlog(site)
         await site.whole()
 
 
@@ -362,20 +368,25 @@ async def spike(world: World) -> None:
 async def backlog(world: World) -> None:
     """The shop enqueues at once what takes the card provider 40 seconds."""
     eu = world.eu
-    reprice = microos.remote("orders.reprice", returns=None)
-    items = [f"item-{number}" for number in range(400)]
+    items = [f"item-{number}" for number in range(BACKLOG)]
+    world.has_had_backlog = True
 
     async def enqueue() -> None:
-        await eu.any_shop().tasks.enqueue_many(reprice, [(each,) for each in items], ids=items)
+        await eu.any_shop().tasks.enqueue_many(REPRICE, [(each,) for each in items], ids=items)
 
+    with eu.outage():
+        await eu.retry(enqueue)
+        await _wait_out_backlog(eu)
+
+
+async def _wait_out_backlog(site: Site) -> None:
     async def check_drained() -> None:
-        statuses = await eu.any_shop().tasks.search(reprice, limit=len(items))
+        statuses = await site.any_shop().tasks.search(REPRICE, limit=BACKLOG)
         if any(each.state not in ("succeeded", "failed") for each in statuses):
             raise microos.UnavailableError("the backlog hasn't drained")
 
-    with eu.outage():  # There are no priorities, so visitors may be shed meanwhile.
-        await eu.retry(enqueue)
-        await eu.retry(check_drained)
+    with site.outage():  # There are no priorities, so visitors may be shed meanwhile.
+        await site.retry(check_drained)
 
 
 @event
