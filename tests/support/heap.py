@@ -122,7 +122,9 @@ def _tasks(nursery: trio.Nursery | None) -> Iterator[trio.lowlevel.Task]:
 
 
 def _is_outside(value: object) -> bool:
-    return issubclass(type(value), SHARED) or type(value).__module__.startswith(SIMULATOR)
+    # A module's spec leads to pytest's import hook, and from there to the captured log records.
+    kind = type(value)
+    return issubclass(kind, SHARED) or kind.__module__.startswith((*SIMULATOR, "_pytest."))
 
 
 def _referents(value: object) -> Iterator[tuple[str, object]]:
