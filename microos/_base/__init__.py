@@ -5,10 +5,11 @@ A module that only one package uses belongs in that package.
 | Module | What it holds |
 |---|---|
 | `limits.py` | Every size and count limit, with its reason. |
+| `ordered_set.py` | A set that iterates in insertion order. |
 | `types.py` | IDs, addresses and the source of random numbers. |
 | `version.py` | The version of microos. |
 | `addresses/` | URLs and IP addresses. |
-| `concurrency/` | Callbacks, pooled tasks, and the lock for state that threads share. |
+| `concurrency/` | Callbacks, events, pooled tasks, and the lock for state that threads share. |
 | `encoding/` | The codec of protocol messages, and stable hashes. |
 | `failures/` | Classifying, naming and unwrapping exceptions. |
 | `overload/` | Load shedding, and windows for bulk transfers. |

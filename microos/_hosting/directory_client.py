@@ -101,7 +101,7 @@ async def _follow(kernel: Kernel, find: Callable[[], tuple[list[str], Path | Non
     clock = kernel.runtime.clock
     current = [parse_address(seed) for seed in kernel.settings.seeds]
     while True:
-        await clock.sleep_until(clock.now() + FOLLOW_INTERVAL)
+        await clock.sleep(FOLLOW_INTERVAL)
         if kernel.members.with_log() and not kernel.log.is_stale:
             continue
         with suppress(NoMemberError):  # The client already reports that it has no cluster.

@@ -442,7 +442,7 @@ async def _join_as_member(kernel: Kernel, plan: NodePlan, timeout: float) -> Non
         extension = kernel.finder.listening_time if plan.services else 0.0
         if clock.now() > deadline + extension:
             return
-        await clock.sleep_until(clock.now() + JOIN_POLL_INTERVAL)
+        await clock.sleep(JOIN_POLL_INTERVAL)
 
 
 def _shares_event_loop(node: Node) -> bool:

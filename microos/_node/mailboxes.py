@@ -243,7 +243,7 @@ class Mailboxes:
                         "may still do it; check the workers with `microos doctor`",
                         reason="deadline",
                     )
-                with self._clock.timeout_at(self._clock.now() + LIVENESS_INTERVAL):
+                with self._clock.timeout(LIVENESS_INTERVAL):
                     replies.append(await receive_channel.receive())
         finally:
             del self._replies[number]
@@ -478,7 +478,7 @@ class Mailboxes:
         except (UnavailableError, UncertainError) as error:
             # `runworker` would never read the channel again after an exception.
             logger.warning("cannot receive from channel %s, and will try again: %s", name, error)
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._clock.sleep(RETRY_DELAY)
 
     # Expiry.
 
@@ -491,7 +491,7 @@ class Mailboxes:
         """Free the expired messages and memberships, for as long as any are left to expire."""
         interval = min(self._options.expiry, self._options.group_expiry)
         while self._mailboxes or self._memberships:
-            await self._clock.sleep_until(self._clock.now() + interval)
+            await self._clock.sleep(interval)
             self._expire_messages()
             self._expire_memberships()
         self._is_sweeping = False

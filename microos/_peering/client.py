@@ -123,7 +123,7 @@ class CallSocket:
                         self._end(f"{self.host} has been silent for {SILENCE_MAX:g} s")
             finally:
                 self._end(self._problem)
-            with self._clock.timeout_at(self._clock.now() + CLOSE_TIMEOUT):
+            with self._clock.timeout(CLOSE_TIMEOUT):
                 await websocket.close()
 
     async def _write(self, send: Callable[[bytes], Awaitable[None]]) -> None:
@@ -161,7 +161,7 @@ class CallSocket:
 
     async def _ping_until_silent(self) -> None:
         while self._clock.now() < self.heard_at + SILENCE_MAX:
-            await self._clock.sleep_until(self._clock.now() + PING_INTERVAL)
+            await self._clock.sleep(PING_INTERVAL)
             if self._exchanges:
                 self._multiplexer.signal(SocketPing())
 
@@ -310,7 +310,7 @@ class CallClient(RemoteCluster):
                     handshake.problem = str(error)
                     self._socket = None
                     break
-            await self._clock.sleep_until(self._clock.now() + REOPEN_BACKOFF)
+            await self._clock.sleep(REOPEN_BACKOFF)
         self._handshake = None
         handshake.ended.set()
 

@@ -175,7 +175,7 @@ class EventCopier:
             with suppress(MicroosError):
                 await self._offsets()
                 break
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._clock.sleep(RETRY_DELAY)
         await self._clock.sleep_until(inf)
 
     async def _stand_by(self) -> None:

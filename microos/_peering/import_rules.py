@@ -78,12 +78,12 @@ class ImportRules:
         clock = self._kernel.runtime.clock
         # Every node notices a new service at about the same time, and one command is enough.
         if not log.leads():
-            await clock.sleep_until(clock.now() + RECORD_DELAY)
+            await clock.sleep(RECORD_DELAY)
         while self._unrecorded:
             command = RecordProvided(tuple(sorted(self._unrecorded)))
             with suppress(MicroosError):
                 await log.execute(PeeringStateMachine, command, timeout=COMMIT_TIMEOUT)
-            await clock.sleep_until(clock.now() + RECORD_DELAY)
+            await clock.sleep(RECORD_DELAY)
         self._is_recording = False
 
     async def forget(self, service: str, timeout: float) -> None:

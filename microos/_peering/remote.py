@@ -145,7 +145,7 @@ class RemoteCluster:
         """
         name = self._peering.name
         path = f"{connection.target.path.rstrip('/')}{PATH}/{action}"
-        with self._clock.timeout_at(self._clock.now() + timeout):
+        with self._clock.timeout(timeout):
             try:
                 response = await self._http.post(
                     connection, path, self._headers, body, size_max, on_data

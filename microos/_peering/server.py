@@ -186,7 +186,7 @@ class _ServedSocket:
         """Return once the importer is gone, has stopped reading, or has outstayed its welcome."""
         ran_at = self._clock.now()
         while True:
-            await self._clock.sleep_until(self._clock.now() + CHECK_INTERVAL)
+            await self._clock.sleep(CHECK_INTERVAL)
             now = self._clock.now()
             if self._exports.identify(self._authorization) is None:
                 self.should_end.set()  # Without a credential, nobody may hold a socket.

@@ -195,7 +195,7 @@ class ExternalProvider:
             # is the case during the cooldown, and for as long as the provider is down.
             self._download_finished.set()
             if self._failure or self._download_requested.is_set():
-                await clock.sleep_until(clock.now() + COOLDOWN)
+                await clock.sleep(COOLDOWN)
             if not self._failure:
                 self._download_finished = trio.Event()
                 self._download_requested = trio.Event()

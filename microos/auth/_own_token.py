@@ -75,7 +75,7 @@ class ServiceToken:
                 delay = RETRY_DELAY
             self._access.is_token_pending = False
             self.has_tried.set()
-            with self._clock.timeout_at(self._clock.now() + delay):
+            with self._clock.timeout(delay):
                 await self._must_renew.wait()
 
     async def _renew(self) -> Identity:
@@ -107,7 +107,7 @@ class ServiceToken:
     async def wait_tried(self, timeout: float) -> None:
         """Wait for the first attempt. Without a leader it can't succeed, so don't delay calls."""
         if timeout == inf or self._kernel.log.has_leader:
-            with self._clock.timeout_at(self._clock.now() + timeout):
+            with self._clock.timeout(timeout):
                 await self.has_tried.wait()
 
     async def _issue(self) -> tuple[Identity, str]:
@@ -163,7 +163,7 @@ class ServiceToken:
                 "no service account is configured for this node; set auth.client_id and "
                 "auth.client_secret"
             )
-        with self._clock.timeout_at(self._clock.now() + timeout):
+        with self._clock.timeout(timeout):
             # The token may be invalidated again before this task resumes.
             while self._access.own is None or not self._is_valid.is_set():
                 await self._is_valid.wait()

@@ -64,5 +64,5 @@ class RejectionAuditor:
                 # Try again after the interval, unless a newer record has taken this one's place.
                 if self._pending[kind] is None:
                     self._pending[kind] = command
-            await clock.sleep_until(clock.now() + INTERVAL)
+            await clock.sleep(INTERVAL)
         del self._pending[kind]

@@ -291,7 +291,7 @@ class ConfigResolver:
                         source=source.name,
                     )
                 self._notify(source.replace(documents, self._clock.now()))
-            await self._clock.sleep_until(self._clock.now() + interval)
+            await self._clock.sleep(interval)
 
     def _source_failed(self, source: LocalSource, reason: str) -> None:
         if source.error != reason:

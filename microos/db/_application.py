@@ -52,7 +52,7 @@ class ApplicationFinder:
                         "a MICROOS_DATA_DIR"
                     ),
                 )
-            await self._clock.sleep_until(self._clock.now() + RETRY_INTERVAL)
+            await self._clock.sleep(RETRY_INTERVAL)
 
     async def search(self) -> bool:
         """Return whether this node may relay."""

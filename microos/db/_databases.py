@@ -221,7 +221,7 @@ class Databases(Handle):
         )
 
     async def _pause(self) -> None:
-        await self._clock.sleep_until(self._clock.now() + DISCOVERY_TIMEOUT / 20)
+        await self._clock.sleep(DISCOVERY_TIMEOUT / 20)
 
     async def serve(self, name: str, url: Any, *, threads: int = THREADS) -> None:
         """Make a database available to the whole cluster for as long as this node is running.

@@ -124,7 +124,7 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
         rejected.retry_or_raise()
         rows = await rejected.oldest_of_others(store)
         if not rows:
-            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            await clock.sleep(POLL_INTERVAL)
             continue
 
         try:
@@ -138,7 +138,7 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
             await store.remove(rows)
             if len(rows) < limits.DB_PAGE_MAX:
                 # Let rows accumulate, because a page costs nearly the same however full it is.
-                await clock.sleep_until(clock.now() + POLL_INTERVAL / 2)
+                await clock.sleep(POLL_INTERVAL / 2)
 
 
 async def _relay_one_by_one(
@@ -225,7 +225,7 @@ class ServedOutbox:
                 if SCHEMA.name in await self._use(lambda database: database.tables()):
                     return
                 list_tables_at = clock.now() + SLOW_POLL_INTERVAL
-            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            await clock.sleep(POLL_INTERVAL)
 
     async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
         """See `OutboxStore`."""

@@ -164,7 +164,7 @@ class ApplicationOutbox:
             try:
                 return await self._run(self._check_access)
             except MicroosError:  # The engine monitor reports the problem.
-                await self._clock.sleep_until(self._clock.now() + 5 * POLL_INTERVAL)
+                await self._clock.sleep(5 * POLL_INTERVAL)
 
     async def verify(self) -> None:
         """Raise if the database responds, but the table's rows can't be read and deleted."""

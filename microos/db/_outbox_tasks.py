@@ -269,7 +269,7 @@ class TaskRelay:
 
             if accepted < PAGE_SIZE and not parked:
                 interval = POLL_INTERVAL / 2 if page else POLL_INTERVAL
-                await self._clock.sleep_until(self._clock.now() + interval)
+                await self._clock.sleep(interval)
 
     @contextmanager
     def _pausing_on_error(self, bands: Iterable[int]) -> Iterator[None]:

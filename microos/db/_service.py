@@ -319,7 +319,7 @@ class ServedDatabase:
             except UnavailableError as error:
                 if error.reason != "connection_lost" or self._is_healthy_elsewhere():
                     raise
-            await clock.sleep_until(clock.now() + OUTBOX_INTERVAL)
+            await clock.sleep(OUTBOX_INTERVAL)
 
     def _is_healthy_elsewhere(self) -> bool:
         return any(

@@ -65,7 +65,7 @@ class DeclaredInstance:
                 await self._changed.wait()
             else:
                 await self._try_update()
-                await clock.sleep_until(clock.now() + RETRY_DELAY)
+                await clock.sleep(RETRY_DELAY)
 
     def _is_up_to_date(self) -> bool:
         """Return whether the registry already reflects our declaration, or its withdrawal."""

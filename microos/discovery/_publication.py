@@ -122,7 +122,7 @@ class Publication:
                     address.host, address.port, party=service
                 )
 
-        with runtime.clock.timeout_at(runtime.clock.now() + LOOKUP_TIMEOUT):
+        with runtime.clock.timeout(LOOKUP_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for address, service in dict(located).items():
                     if address.port in ports and parse_ip(address.host) is None:

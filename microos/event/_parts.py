@@ -106,7 +106,7 @@ class EventParts:
     def read_timeout(self, operation: str, timeout: float) -> Iterator[None]:
         """Apply a timeout to a read, which has no side effects and so is always safe to retry."""
         require_seconds("timeout", timeout)
-        with self._clock.timeout_at(self._clock.now() + timeout):
+        with self._clock.timeout(timeout):
             yield
             return
         raise UnavailableError(

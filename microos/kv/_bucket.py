@@ -912,7 +912,7 @@ class Bucket(Handle, Generic[T]):
         raise NotImplementedError
 
     async def _sleep(self, seconds: float) -> None:
-        await self._clock.sleep_until(self._clock.now() + seconds)
+        await self._clock.sleep(seconds)
 
     def _is_consistency_one(self, consistency: ConsistencyLevel | None) -> bool:
         if consistency is None:

@@ -68,7 +68,7 @@ class LevelOverrides:
                     # Wake up when the document changes or the next override expires.
                     expiries = [rule.until for rule in self._active(rules).values()]
                     remaining = min(expiries, default=inf) - self._clock.wall()
-                    with self._clock.timeout_at(self._clock.now() + remaining):
+                    with self._clock.timeout(remaining):
                         state = await anext(states)
                         rules = _rules_of(state.value)
                     active = self._active(rules)

@@ -251,7 +251,7 @@ class History(Handle):
         while True:
             # Align samples with the wall clock, so that points line up across nodes.
             left = SAMPLE_INTERVAL - self._clock.wall() % SAMPLE_INTERVAL
-            await self._clock.sleep_until(self._clock.now() + left)
+            await self._clock.sleep(left)
             self._sample()
             self._forget_unused_names()
             if not self._kernel.starvation.is_chronic:

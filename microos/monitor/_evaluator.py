@@ -202,7 +202,7 @@ class HealthEvaluator:
                     and not self._node.kv.statistics().under_replicated
                 ):
                     return
-            await self._clock.sleep_until(self._clock.now() + SETTLE_TIME / 40)
+            await self._clock.sleep(SETTLE_TIME / 40)
 
     def _diagnose(self) -> None:
         """Update the findings from the latest snapshot and the latest network test."""

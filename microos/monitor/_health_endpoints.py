@@ -117,7 +117,7 @@ class HealthEndpoints:
 
     async def _siblings(self) -> Sequence[str] | None:
         clock = self._kernel.runtime.clock
-        with suppress(OSError), clock.timeout_at(clock.now() + TIMEOUT):
+        with suppress(OSError), clock.timeout(TIMEOUT):
             return await self._kernel.readiness.siblings()
         return None
 

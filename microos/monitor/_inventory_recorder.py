@@ -82,7 +82,7 @@ class InventoryRecorder:
         while True:
             with self._clock.timeout_at(self._due):
                 await self._changed.wait()
-            await self._clock.sleep_until(self._clock.now() + BATCH_WINDOW)
+            await self._clock.sleep(BATCH_WINDOW)
             self._changed = trio.Event()
             self._due = inf
             if not log.leads():

@@ -163,13 +163,13 @@ class ClientEventSender:
             try:
                 await self._send()
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                await self._clock.sleep(RETRY_DELAY)
             else:
                 await self._changed.wait()
 
     async def _flush(self, deadline: float) -> None:
         if self._is_enabled.is_set() and self._kernel.log.has_leader:
-            with self._clock.timeout_at(self._clock.now() + STOP_TIMEOUT), suppress(MicroosError):
+            with self._clock.timeout(STOP_TIMEOUT), suppress(MicroosError):
                 await self._send()
 
     async def _send(self) -> None:

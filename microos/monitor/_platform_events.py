@@ -121,7 +121,7 @@ class PlatformEvents:
 
     async def _run(self) -> None:
         await self._ready.wait()
-        await self._clock.sleep_until(self._clock.now() + START_DELAY)
+        await self._clock.sleep(START_DELAY)
         while True:
             self._changed = trio.Event()
             batch = self._take()
@@ -130,10 +130,10 @@ class PlatformEvents:
                     await self._publish(batch, self._kernel.name, QUEUE_TTL)
                 except MicroosError as error:
                     self._requeue(batch, error)
-                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                    await self._clock.sleep(RETRY_DELAY)
             else:
                 await self._changed.wait()
-            await self._clock.sleep_until(self._clock.now() + BATCH_WINDOW)
+            await self._clock.sleep(BATCH_WINDOW)
 
     def _requeue(self, batch: list[_PlatformEvent], error: MicroosError) -> None:
         """Put a batch that has failed back at the front of the queue."""

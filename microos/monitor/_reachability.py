@@ -327,11 +327,11 @@ class ReachabilityTester:
         nonce = self._random.getrandbits(8 * _NONCE_SIZE).to_bytes(_NONCE_SIZE)
         echoed = self._echoes[nonce] = trio.Event()
         try:
-            with self._clock.timeout_at(self._clock.now() + NETWORK_TEST_TIMEOUT):
+            with self._clock.timeout(NETWORK_TEST_TIMEOUT):
                 while not echoed.is_set():
                     payload = (_REQUEST + nonce).ljust(size, b"\0")
                     self._kernel.members.gossip.send_datagram(payload, address)
-                    with self._clock.timeout_at(self._clock.now() + ECHO_INTERVAL):
+                    with self._clock.timeout(ECHO_INTERVAL):
                         await echoed.wait()
         finally:
             del self._echoes[nonce]

@@ -365,7 +365,7 @@ class HealthReports:
             return
 
         async def check() -> None:
-            await clock.sleep_until(clock.now() + DIAL_BACK_DELAY)
+            await clock.sleep(DIAL_BACK_DELAY)
             await self._reachability.dial_back.check()
 
         if any(m.node_id == kernel.node_id and not m.is_leaf for m in kernel.members.all()):

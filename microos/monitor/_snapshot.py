@@ -333,7 +333,7 @@ class _SnapshotReader:
 
     async def _wait_for_trend(self) -> None:
         """Pause before a second reading, because one alone can't show that a backlog shrinks."""
-        await self._clock.sleep_until(self._clock.now() + self._timeout / 2)
+        await self._clock.sleep(self._timeout / 2)
 
     async def _read_durable(self) -> None:
         if self._kernel.log.has_leader:

@@ -183,7 +183,7 @@ class Routes(Handle):
         async with self._config.watch(DOCUMENT, namespace=NAMESPACE) as states:
             while True:
                 wait = ANALYSIS_INTERVAL if self.all() else inf
-                with self._clock.timeout_at(self._clock.now() + wait):
+                with self._clock.timeout(wait):
                     await anext(states)
                     self._apply_splits()
                     continue

@@ -511,7 +511,7 @@ class _EndpointServer:
         valid_for = inf if identity is None else identity.expires + LEEWAY - scheduler.wall()
 
         # The scope is cancelled by its deadline when the token expires, or else by the permission.
-        with scheduler.timeout_at(scheduler.now() + valid_for) as scope:
+        with scheduler.timeout(valid_for) as scope:
             permission = _StreamPermission(
                 self._access,
                 identity,

@@ -121,7 +121,7 @@ class WebhookForwarder:
     async def forward(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> bool:
         try:
             async with AsyncExitStack() as held:
-                with self._clock.timeout_at(self._clock.now() + CAPACITY_WAIT) as waiting:
+                with self._clock.timeout(CAPACITY_WAIT) as waiting:
                     for semaphore in self._semaphores:
                         await held.enter_async_context(semaphore)
                 if not waiting.cancelled_caught:
@@ -131,7 +131,7 @@ class WebhookForwarder:
             self._warn(span_fields["group"], str(error))
         except UnavailableError:
             # Without this wait, the consumer would cycle through its whole buffer every second.
-            await self._clock.sleep_until(self._clock.now() + INSTANCE_WAIT)
+            await self._clock.sleep(INSTANCE_WAIT)
         return False
 
     async def _deliver(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> None:

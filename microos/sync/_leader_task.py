@@ -147,7 +147,7 @@ class LeaderTasks:
                 restarts = 0
             delay = RESTART_BACKOFF.delay(restarts)
             self._log_end(task, term, delay)
-            await self._clock.sleep_until(self._clock.now() + delay)
+            await self._clock.sleep(delay)
             # After the lease is lost, the previous invocation may still be running in its thread.
             await activity.wait_ended()
             restarts += 1

@@ -944,7 +944,7 @@ class Lock(Handle):
         """
         waits = 0
         while session.acknowledged < last and self._kernel.log.is_in_log(session):
-            await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(waits))
+            await self._clock.sleep(RELEASE_BACKOFF.delay(waits))
             waits += 1
         await self._submit_release(session, cancel)
 
@@ -977,7 +977,7 @@ class Lock(Handle):
                     at_leader=not can_use_own_log,
                 )
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + RELEASE_BACKOFF.delay(retries))
+                await self._clock.sleep(RELEASE_BACKOFF.delay(retries))
                 retries += 1
             else:
                 # Only the first attempt can tell, because a retry also finds the lock gone if an

@@ -276,7 +276,7 @@ class LocalAttempt:
     async def _wait_exited(self, wait: Callable[[], Awaitable[None]]) -> None:
         """Wait for cancelled code to exit, so that its capacity isn't given away too early."""
         if not self.is_blocking:
-            with self._clock.timeout_at(self._clock.now() + CANCELLATION_GRACE):
+            with self._clock.timeout(CANCELLATION_GRACE):
                 await wait()
                 return
             self._listener.on_overdue()

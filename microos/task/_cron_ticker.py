@@ -80,7 +80,7 @@ async def wait_in_force(
                 stored = (await inspector.read_schedule(endpoint.name, TIMEOUT)).schedule
                 if stored and stored.spec == _spec_of(schedule):
                     break
-            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            await clock.sleep(POLL_INTERVAL)
 
 
 def _spec_of(schedule: CronSchedule) -> ScheduleSpec:

@@ -116,7 +116,7 @@ class DelayedEventPublisher:
                 # A single failure, or one that comes with losing the leadership, is no stall.
                 if failures and self._kernel.log.leads():
                     self._warn(error)
-                await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                await self._clock.sleep(RETRY_BACKOFF.delay(failures))
                 failures += 1
 
     def _delay(self) -> float:

@@ -140,7 +140,7 @@ class ChildLauncher:
 
     async def _load(self, server: socket.socket, process: trio.Process) -> ChildFailed | None:
         """Have a new fork server load the application, and return its failure if it fails."""
-        with self._clock.timeout_at(self._clock.now() + START_TIMEOUT):
+        with self._clock.timeout(START_TIMEOUT):
             match await _ask(server, self._application):
                 case ChildFailed() as failure:
                     return failure

@@ -159,7 +159,7 @@ class ProcessPool:
     async def _wait_exited(self, deadline: float) -> None:
         """Keep the node in the cluster until its children have left."""
         for child in list(self._children):
-            with self._clock.timeout_at(self._clock.now() + EXIT_TIMEOUT):
+            with self._clock.timeout(EXIT_TIMEOUT):
                 await child.has_exited.wait()
 
     async def _supervise(self, child: _Child) -> None:
@@ -190,7 +190,7 @@ class ProcessPool:
                 await self.kernel.log.close_sessions(child.boots, timeout=EXIT_TIMEOUT)
                 break
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + CLOSE_RETRY_DELAY)
+                await self._clock.sleep(CLOSE_RETRY_DELAY)
         if workers := self.kernel.runtime.workers:
             with suppress(OSError):
                 await workers.remove_boots(child.boots)
@@ -514,7 +514,7 @@ class _ProcessAttempt:
         with self._scope:  # `stop` cancels this, either before or after the function has started.
             if not child.is_ready:
                 # The child's startup doesn't count toward the task's own timeout.
-                with self._clock.timeout_at(self._clock.now() + START_TIMEOUT):
+                with self._clock.timeout(START_TIMEOUT):
                     await child.wait_ready()
             # The child may have died or timed out instead of becoming ready.
             if child.is_ready and not child.is_ending:

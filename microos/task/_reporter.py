@@ -108,7 +108,7 @@ class OutcomeReporter:
 
     async def _commit_alone(self, report: OutcomeReport) -> None:
         while not await self._try_commit([report]):
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._clock.sleep(RETRY_DELAY)
 
     async def _try_commit(self, reports: list[OutcomeReport]) -> bool:
         """Commit reports as one command, or return False if it is rejected."""

@@ -53,7 +53,7 @@ class ProcessSlots:
     async def wait(self, request: SlotRequest) -> bool:
         """Wait for a slot, or return False if the task has to be handed back."""
         if not request.is_decided.is_set():
-            with self._clock.timeout_at(self._clock.now() + WAIT_MAX):
+            with self._clock.timeout(WAIT_MAX):
                 await request.is_decided.wait()
         if not request.is_decided.is_set():
             self.hand_back_all()  # Any that stayed would overtake this one.

@@ -141,7 +141,7 @@ class AttemptSteps:
         """Wait, in the node's thread, for any step that could act after its compensation."""
         # Polling will do, because hardly any attempt has to wait.
         while self._running or (self._executor_jobs and self._executor_jobs.has_abandoned):
-            await self._clock.sleep_until(self._clock.now() + STRAGGLER_POLL_INTERVAL)
+            await self._clock.sleep(STRAGGLER_POLL_INTERVAL)
 
     def final_error_in(self, error: BaseException) -> BaseException | None:
         """Return the part of an error or a group that rules out another attempt, if any does."""
@@ -428,7 +428,7 @@ class AttemptSteps:
             await in_node(self._pause())
 
     async def _pause(self) -> None:
-        await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+        await self._clock.sleep(RETRY_DELAY)
 
 
 def _as_microos_call(call: FunctionCall) -> FunctionCall:

@@ -130,7 +130,7 @@ class TaskTimer:
                 is_stalled = failures > 0 and self._kernel.log.leads()
                 if is_stalled and self._warnings.is_due("stalled"):
                     log_event(self._observe, "warning", "task.tasks_stalled", reason=str(error))
-                await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                await self._clock.sleep(RETRY_BACKOFF.delay(failures))
                 failures += 1
             else:
                 failures = 0

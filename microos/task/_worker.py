@@ -319,7 +319,7 @@ class TaskWorker:
         return news
 
     async def _is_loop_responsive(self) -> bool:
-        with self._clock.timeout_at(self._clock.now() + LOOP_TIMEOUT):
+        with self._clock.timeout(LOOP_TIMEOUT):
             await self._kernel.runtime.loop.ping()
             return True
         return False
@@ -487,7 +487,7 @@ class TaskWorker:
             self.has_registered.set()
 
     async def _sleep(self, seconds: float) -> None:
-        await self._clock.sleep_until(self._clock.now() + seconds)
+        await self._clock.sleep(seconds)
 
 
 class _SkippedAttempt:
@@ -573,7 +573,7 @@ class _ProgressReporter:
             )
             if not await self._commit(update):
                 self._has_news = True
-            await clock.sleep_until(clock.now() + PROGRESS_INTERVAL)
+            await clock.sleep(PROGRESS_INTERVAL)
         self._is_sending = False
 
 

@@ -92,7 +92,7 @@ async def _run_tasks(node: Node, timeout: float) -> None:
         if is_late:
             names = ", ".join(each.name for each in busy) or "a cancelled task that hasn't stopped"
             raise AssertionError(f"the queue is still busy after {timeout:g} s, with {names}")
-        await clock.sleep_until(clock.now() + POLL_INTERVAL)
+        await clock.sleep(POLL_INTERVAL)
 
 
 @overload

@@ -98,7 +98,7 @@ class ControlConnection:
         The client's request is read before the socket is closed, because closing a socket with
         unread data causes a TCP reset.
         """
-        with self._clock.timeout_at(self._clock.now() + WRITE_TIMEOUT):
+        with self._clock.timeout(WRITE_TIMEOUT):
             await self._stream.receive_some(limits.RPC_CHUNK)
             await self._send(error_to_frame(CONNECTION_ID, error, None))
 
@@ -127,7 +127,7 @@ class ControlConnection:
         """Receive more data, or return `b""` if the connection was closed or has timed out."""
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             while True:
-                with self._clock.timeout_at(self._clock.now() + IDLE_TIMEOUT):
+                with self._clock.timeout(IDLE_TIMEOUT):
                     return await self._stream.receive_some(limits.RPC_CHUNK)
                 # The timeout expired, but a client that is waiting for a request isn't idle.
                 if not self._running:
@@ -211,7 +211,7 @@ class ControlConnection:
     async def _send(self, message: ControlMessage) -> None:
         """Send one message, and abort the connection if the client doesn't read it in time."""
         with (
-            self._clock.timeout_at(self._clock.now() + WRITE_TIMEOUT) as scope,
+            self._clock.timeout(WRITE_TIMEOUT) as scope,
             # The reader task encounters the same errors and closes the connection.
             suppress(trio.BrokenResourceError, trio.ClosedResourceError),
         ):
@@ -223,7 +223,7 @@ class ControlConnection:
     async def _watch_streams(self) -> None:
         """Send a heartbeat for each stream, and end those that are no longer authorized."""
         while True:
-            await self._clock.sleep_until(self._clock.now() + HEARTBEAT_INTERVAL)
+            await self._clock.sleep(HEARTBEAT_INTERVAL)
             streams = {id: each for id, each in self._running.items() if each.operation.is_stream}
             for id in streams:
                 if id in self._running:  # It may have ended while we sent the previous heartbeat.

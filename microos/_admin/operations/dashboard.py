@@ -434,7 +434,7 @@ async def follow_changes(node: Node, *, caller: AdminCaller) -> AsyncIterator[li
     previous = _dependencies(node, caller.clock.now())
     yield []
     while True:
-        await caller.clock.sleep_until(caller.clock.now() + POLL_INTERVAL)
+        await caller.clock.sleep(POLL_INTERVAL)
         current = _dependencies(node, caller.clock.now())
         if changed := [path for path in current if current[path] != previous[path]]:
             yield changed

@@ -100,7 +100,7 @@ async def _topic_flows(cluster: ClusterView, caller: AdminCaller) -> tuple[list[
     flows.add_importers(_exports(cluster, caller, EXPORT_TOPIC))
     # The rest comes from the event store. If that is down, a partial map is better than none.
     try:
-        with caller.clock.timeout_at(caller.clock.now() + TOPICS_TIMEOUT):
+        with caller.clock.timeout(TOPICS_TIMEOUT):
             await flows.add_consumer_groups()
             await flows.add_publishers()
             return list(flows.topics.values()), ""

@@ -176,7 +176,7 @@ async def tail_logs(
             yield line
         # Even if there were no lines, tell the client that its filters are valid and we're polling.
         await caller.confirm_start()
-        await caller.clock.sleep_until(caller.clock.now() + 1.0)
+        await caller.clock.sleep(1.0)
 
 
 @operation(

@@ -1,1 +1,1 @@
-"""Callbacks, pooled tasks, and the lock for state that threads share."""
+"""Callbacks, a resettable event, pooled tasks, and the lock for state that threads share."""

@@ -39,6 +39,14 @@ class Clock(Protocol):
     def timeout_at(self, at: float) -> AbstractContextManager[trio.CancelScope]:
         """Return a cancel scope with deadline `at`."""
 
+    def sleep(self, seconds: float) -> Awaitable[None]:
+        """Sleep for `seconds`. Unlike `trio.sleep`, this accepts a negative duration."""
+        return self.sleep_until(self.now() + seconds)
+
+    def timeout(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
+        """Return a cancel scope that expires `seconds` from now, like `trio.move_on_after`."""
+        return self.timeout_at(self.now() + seconds)
+
     def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:
         """Schedule `fn` to run at `at`, or as soon as possible if `at` is in the past.
 
@@ -88,6 +96,9 @@ class AwakeClock:
             finally:
                 cancel_timer()
 
+    def timeout(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
+        return self.timeout_at(self.now() + seconds)
+
 
 class _AwakeTimer:
     """A timer that sets itself again if the process has been suspended in the meantime."""
@@ -120,7 +131,7 @@ class _AwakeTimer:
 _Spawn = Callable[[Callable[[], Awaitable[None]]], object]
 
 
-class SystemClock:
+class SystemClock(Clock):
     """Reads the running trio loop's clock, which lets tests substitute trio's `MockClock`."""
 
     def __init__(self) -> None:

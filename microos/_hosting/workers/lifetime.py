@@ -210,7 +210,7 @@ class CompanionLifetime:
                 if any(each.phase == "aborting" for each in await self._users()):
                     self._kernel.shutdown.abort()
                     return
-            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+            await self._clock.sleep(POLL_INTERVAL)
 
 
 def _is_upgrade(own: WorkerRegistration, users: Sequence[WorkerRegistration]) -> bool:
@@ -266,7 +266,7 @@ async def dismiss_companions(
                 "stopped, and may lose its in-memory keys; check whether it is paused",
                 reason="stalled",
             )
-        await clock.sleep_until(clock.now() + EXIT_POLL_INTERVAL)
+        await clock.sleep(EXIT_POLL_INTERVAL)
 
     # A companion leaves its error in its registration. Raise it as our own.
     for each in (await registry.read()).all():

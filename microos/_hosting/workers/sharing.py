@@ -256,7 +256,7 @@ class DirectorySharing:
                 )
             delay = START_BACKOFF.delay(self._failed_starts)
             self._failed_starts += 1
-            await self._clock.sleep_until(self._clock.now() + delay)
+            await self._clock.sleep(delay)
 
     def _missing_on_member(self) -> str:
         return "" if self._has_member_data else "the data directory's member isn't ready yet"
@@ -355,7 +355,7 @@ class DirectorySharing:
         error = None if shutdown.error is None else (str(shutdown.error), shutdown.error.reason)
         try:
             # Let an agent that we are starting register first, or we wouldn't wait for its exit.
-            with self._clock.timeout_at(self._clock.now() + REGISTER_TIMEOUT):
+            with self._clock.timeout(REGISTER_TIMEOUT):
                 await self._starting_agent.acquire()
             await self._registry.update(phase="closed", shutdown_error=error)
             if self._is_server_stopping is not None:

@@ -269,7 +269,7 @@ class ReplicatedLog:
             except RejectedError:
                 return  # Retrying wouldn't help, and the session expires anyway.
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + GIVE_BACK_RETRY_DELAY)
+                await self._clock.sleep(GIVE_BACK_RETRY_DELAY)
             else:
                 return
 

@@ -122,7 +122,7 @@ class QuorumCheck:
             while not (self._waits or self.is_cluster_gone):
                 await self._needed.park()
             oldest = next(iter(self._waits), None)
-            await self._clock.sleep_until(self._clock.now() + CHECK_INTERVAL)
+            await self._clock.sleep(CHECK_INTERVAL)
             # Check only if the same wait is still open, so that a series of short ones costs
             # nothing.
             if oldest in self._waits or self.is_cluster_gone:

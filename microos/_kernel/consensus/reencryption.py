@@ -46,4 +46,4 @@ class Reencryption:
                 await self._run_once()
                 return
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + TIMEOUT)
+                await self._clock.sleep(TIMEOUT)

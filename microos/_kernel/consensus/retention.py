@@ -326,7 +326,7 @@ class RetentionTimer:
                 failures = 0
             except MicroosError:
                 failures += 1
-            await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+            await self._clock.sleep(RETRY_BACKOFF.delay(failures))
 
     async def _watch_disagreeing_clocks(self) -> None:
         """Keep asking the voters for the time while it differs from ours.
@@ -363,7 +363,7 @@ class RetentionTimer:
         """Record the time before this node leaves, if a reading is due."""
         if self._wake_at() <= self._clock.now():
             # A node must be able to stop without a quorum.
-            with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + WAIT_MAX):
+            with suppress(MicroosError), self._clock.timeout(WAIT_MAX):
                 await self._commit_reading()
 
 

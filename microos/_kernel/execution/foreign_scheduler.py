@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -35,6 +36,15 @@ class ForeignScheduler:
     async def sleep_until(self, at: float) -> None:
         waiter = self.waiter()
         await waiter.wait(self.call_at(at, partial(waiter.settle, None)))
+
+    def sleep(self, seconds: float) -> Awaitable[None]:
+        return self.sleep_until(self.now() + seconds)
+
+    def timeout_at(self, at: float) -> AbstractContextManager[Any]:
+        raise NotImplementedError
+
+    def timeout(self, seconds: float) -> AbstractContextManager[Any]:
+        return self.timeout_at(self.now() + seconds)
 
     async def in_node(self, coroutine: Coroutine[Any, Any, T]) -> T:
         waiter = self.waiter()

@@ -190,6 +190,8 @@ class TrioScheduler:
         self.call_at = clock.call_at
         self.sleep_until = clock.sleep_until
         self.timeout_at = clock.timeout_at
+        self.sleep = clock.sleep
+        self.timeout = clock.timeout
         self.waiter: Callable[[], Waiter[Any]] = Waiter
         self.nursery: trio.Nursery | None = None
         """The nursery for data connections and streams, or None unless `run` is active."""

@@ -235,7 +235,7 @@ class EpochMonitor:
                     if theirs := await self._ask_for_later_epoch(node_id, old_cluster):
                         is_superseded = True
                         return await self._files.join(InitialCluster(old_cluster.id, theirs))
-                await self._clock.sleep_until(self._clock.now() + FOLLOWED_POLL_INTERVAL)
+                await self._clock.sleep(FOLLOWED_POLL_INTERVAL)
 
             await self._parts.state_machines.save_files()  # The new snapshot refers to them.
             return await self._files.begin_epoch(epoch, state_machines)

@@ -219,7 +219,7 @@ class ClusterFinder:
         # A witness keeps us waiting beyond that time, except with `bootstrap=solo`.
         heeds_witnesses = may_have_peers and settings.bootstrap == "seeds"
         while clock.now() < quiet_until or (heeds_witnesses and self._witnesses()):
-            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            await clock.sleep(POLL_INTERVAL)
             if existing := self._existing_cluster():
                 return existing
 

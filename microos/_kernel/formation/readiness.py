@@ -130,10 +130,10 @@ class NodeReadiness:
 
     async def expect_state(self) -> None:
         """Limit how long callers wait for the state (`state_due`), and log if it stays missing."""
-        with self._clock.timeout_at(self._clock.now() + STATE_EXPECTED_WITHIN):
+        with self._clock.timeout(STATE_EXPECTED_WITHIN):
             await self.has_state.wait()
         self.state_due.set()
-        with self._clock.timeout_at(self._clock.now() + LOG_WAITING_AFTER):
+        with self._clock.timeout(LOG_WAITING_AFTER):
             await self.has_state.wait()
         if not self.has_state.is_set():  # `log_waiting` gives the cause.
             log_event(self._telemetry.emit, "info", "node.awaiting_data", reason=AWAITING_STATE)
@@ -213,7 +213,7 @@ class NodeReadiness:
         Raises:
             NoQuorumError: If the node isn't ready in time. The message includes the reason.
         """
-        with self._clock.timeout_at(self._clock.now() + timeout):
+        with self._clock.timeout(timeout):
             while not self._current.caught_up.is_set():
                 await self._current.caught_up.wait()
         if not self._current.caught_up.is_set():
@@ -287,7 +287,7 @@ class NodeReadiness:
             if self._clock.now() >= report_at and self._members.health.phase == "ready":
                 report_at = self._clock.now() + LOG_WAITING_AFTER
                 log_event(self._telemetry.emit, "info", "node.awaiting_data", reason=reason)
-            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+            await self._clock.sleep(POLL_INTERVAL)
 
     async def log_waiting(self) -> None:
         """Log why this node isn't ready or has no leader. Seed problems skip the usual delay."""

@@ -285,7 +285,7 @@ async def bind(
         log_event(runtime.observe, "info", "node.awaiting_port", bind=str(configured))
         deadline = clock.now() + PORT_TIMEOUT
         while bound is None and clock.now() < deadline:
-            await clock.sleep_until(clock.now() + PORT_POLL_INTERVAL)
+            await clock.sleep(PORT_POLL_INTERVAL)
             bound = await _bind_free_port(runtime, settings, needs_port=needs_port)
     if bound is None:
         # A directory's member gets the first port of the range, and its clients share the rest.

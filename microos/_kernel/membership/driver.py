@@ -353,7 +353,7 @@ class GossipDriver:
             member_file = self._unsaved_file
             self._unsaved_file = None
             await self._write(member_file)
-            await self._clock.sleep_until(self._clock.now() + MEMBER_FILE_INTERVAL)
+            await self._clock.sleep(MEMBER_FILE_INTERVAL)
 
     async def _write(self, remembered: MemberFile) -> None:
         """Write the member file. This is best effort, because the node can run without it."""

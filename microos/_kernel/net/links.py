@@ -278,7 +278,7 @@ class LinkManager:
         result = DialResult("timeout")  # This stands if the deadline interrupts `_connect`.
         self._dialing += 1  # A dial counts toward the limit even before it has a connection.
         try:
-            with self.clock.timeout_at(self.clock.now() + timeout):
+            with self.clock.timeout(timeout):
                 result = await self._connect(address, node_id, stream)
         finally:
             self._dialing -= 1
@@ -309,7 +309,7 @@ class LinkManager:
         An HTTP/2 server waits for a round trip in the same way (RFC 9113, section 6.8).
         """
         self._leaving = True
-        with self.clock.timeout_at(self.clock.now() + timeout):
+        with self.clock.timeout(timeout):
             # First let the handshakes that have our `Hello` finish, which adds them to `_live`.
             for requested in list(self._greeted.values()):
                 await requested.wait()
@@ -329,7 +329,7 @@ class LinkManager:
         self._has_sent_bye = True
         for link in list(self._live):
             link.send_bye("leave")
-        with self.clock.timeout_at(self.clock.now() + timeout):
+        with self.clock.timeout(timeout):
             while self._live:
                 await next(iter(self._live)).finished.wait()
             await self.data.wait_inbound_closed()
@@ -386,7 +386,7 @@ class LinkManager:
                         continue
                 else:
                     self._report_error(error)
-                await self.clock.sleep_until(self.clock.now() + ACCEPT_BACKOFF)
+                await self.clock.sleep(ACCEPT_BACKOFF)
                 continue
             self.adopt(stream)
 
@@ -429,7 +429,7 @@ class LinkManager:
         timeout = HANDSHAKE_TIMEOUT * self.timeouts.latency_factor
         if self.is_cpu_short:
             timeout = max(timeout, STARVED_HANDSHAKE_TIMEOUT)
-        with self.clock.timeout_at(self.clock.now() + timeout) as scope:
+        with self.clock.timeout(timeout) as scope:
             after_handshake = await self._accept_handshake(connection)
         if scope.cancelled_caught:
             self.reports.foreign_connection(connection.stream.peer, "silent")
@@ -767,7 +767,7 @@ class LinkManager:
         self, connection: HandshakeConnection, reply: bytes, wait: float
     ) -> None:
         """Send a final reply on a connection that won't become a link, and close it."""
-        with self.clock.timeout_at(self.clock.now() + wait):
+        with self.clock.timeout(wait):
             await connection.send_and_close(reply)
         await connection.stream.aclose()
 

@@ -167,7 +167,7 @@ async def serve_test(
         dial_back: Given the tester's `Hello` and source host, returns `PathResponse.dial_back`.
     """
     try:
-        with links.clock.timeout_at(links.clock.now() + SERVE_TIMEOUT):
+        with links.clock.timeout(SERVE_TIMEOUT):
             await _respond_to_tester(links, connection, dial_back)
     except RemoteProtocolError:
         links.reports.foreign(connection.stream.peer, "malformed")

@@ -578,7 +578,7 @@ class ConnectionWatchdog:
         # Our byte counts mean nothing until the reading thread has had a turn. If it is blocked,
         # respond with `wait` before the dialer's own timeout expires.
         verdict: ResumeVerdict | None = "wait"
-        with self._clock.timeout_at(self._clock.now() + self._watchdogs.dial_timeout / 2):
+        with self._clock.timeout(self._watchdogs.dial_timeout / 2):
             await self.connection.catch_up()
             verdict = self._verdict(request)
 

@@ -213,7 +213,7 @@ class TlsStream:
         # stopped reading.
         if not (self._sending or self._received_end):
             self._session.end()
-            with self._clock.timeout_at(self._clock.now() + CLOSE_TIMEOUT):
+            with self._clock.timeout(CLOSE_TIMEOUT):
                 try:
                     await self._send_rest()
                     await _flush(self._stream, self._session)

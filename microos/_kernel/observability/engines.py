@@ -84,7 +84,7 @@ class EngineMonitor:
             errors[index] = await self._ping(self._engines[index])
 
         if self._engines:
-            with self._clock.timeout_at(self._clock.now() + STARTUP_TIMEOUT):
+            with self._clock.timeout(STARTUP_TIMEOUT):
                 async with trio.open_nursery() as nursery:
                     for index in range(len(errors)):
                         nursery.start_soon(ping, index)
@@ -102,7 +102,7 @@ class EngineMonitor:
 
     async def _watch(self, engine: _Engine) -> None:
         while True:
-            await self._clock.sleep_until(self._clock.now() + PING_INTERVAL)
+            await self._clock.sleep(PING_INTERVAL)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._report_silence, engine)
                 self._record(engine, await self._ping(engine))
@@ -110,7 +110,7 @@ class EngineMonitor:
 
     async def _report_silence(self, engine: _Engine) -> None:
         """A frozen server still acknowledges TCP keepalives, so a query can block indefinitely."""
-        await self._clock.sleep_until(self._clock.now() + PING_TIMEOUT)
+        await self._clock.sleep(PING_TIMEOUT)
         self._record(engine, UnavailableError(f"no response within {PING_TIMEOUT:g} s"))
 
     async def _ping(self, engine: _Engine) -> MicroosError | None:

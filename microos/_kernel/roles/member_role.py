@@ -227,7 +227,7 @@ class MemberRole(RaftRole):
         progress: tuple[int, int] | None = None
         progressed_at = -inf
         while True:
-            await self._clock.sleep_until(self._clock.now() + ASK_INTERVAL)
+            await self._clock.sleep(ASK_INTERVAL)
             if self._readiness.has_state.is_set():
                 return "stay"
             newest = await find_newest_copy(self._parts)

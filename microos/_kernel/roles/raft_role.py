@@ -96,7 +96,7 @@ class RaftRole:
         """Start from a member's last known copy, if no member can confirm its state."""
         trust_starting_at = self._clock.now() + self._readiness.starting_member_patience
         while True:
-            await self._clock.sleep_until(self._clock.now() + ASK_INTERVAL)
+            await self._clock.sleep(ASK_INTERVAL)
             if self._readiness.has_state.is_set():
                 return
             newest = await find_newest_copy(self._parts)
@@ -148,9 +148,9 @@ class RaftRole:
             return
         gossip.update(lambda core, now: core.request_table(sources[0]))
         timeout = self._local.settings.gossip.exchange_timeout
-        with self._clock.timeout_at(self._clock.now() + timeout):
+        with self._clock.timeout(timeout):
             while not gossip.core.has_received_table:
-                await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
+                await self._clock.sleep(CATALOG_POLL_INTERVAL)
         if not gossip.core.has_received_table:
             self._warn_of_missing("member table", sources[:1])
 
@@ -184,7 +184,7 @@ class RaftRole:
         awaited = core.missing_records
         give_up_at = self._clock.now() + timeout
         while awaited and self._clock.now() < give_up_at:
-            await self._clock.sleep_until(self._clock.now() + CATALOG_POLL_INTERVAL)
+            await self._clock.sleep(CATALOG_POLL_INTERVAL)
             still_missing = awaited & core.missing_records
             if still_missing != awaited:
                 give_up_at = self._clock.now() + timeout

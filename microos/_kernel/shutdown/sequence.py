@@ -257,7 +257,7 @@ class ShutdownSequence:
             # This deadline moves for as long as the other nodes make progress.
             if clock.now() > self._vote.deadline:
                 return "stalled"
-            await clock.sleep_until(clock.now() + POLL_INTERVAL)
+            await clock.sleep(POLL_INTERVAL)
         return ""
 
     async def _drain(self) -> None:
@@ -302,7 +302,7 @@ class ShutdownSequence:
             nursery.start_soon(self._end_work, deadline, work_ended)
             while not work_ended.is_set():
                 handovers.poll(self._clock.now())
-                with self._clock.timeout_at(self._clock.now() + POLL_INTERVAL):
+                with self._clock.timeout(POLL_INTERVAL):
                     await work_ended.wait()
 
     async def _wait_for_data(self, handovers: HandoverTracker) -> str:
@@ -312,7 +312,7 @@ class ShutdownSequence:
             reason = handovers.reason_to_give_up(self._clock.now())
             if reason or not handovers.is_pending:
                 return reason
-            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+            await self._clock.sleep(POLL_INTERVAL)
 
     async def _end_work(self, deadline: float, ended: trio.Event) -> None:
         """Give application code until `deadline` to finish, then let the features clean up."""
@@ -322,7 +322,7 @@ class ShutdownSequence:
                 nursery.start_soon(stop, deadline)
         for finish in self._on_drained:
             await finish(deadline)
-        with self._clock.timeout_at(self._clock.now() + CLEANUP_TIMEOUT):
+        with self._clock.timeout(CLEANUP_TIMEOUT):
             for clean_up in self._on_leave:
                 await clean_up()
         ended.set()

@@ -219,7 +219,7 @@ class Rendezvous:
         async with trio.open_nursery() as nursery:
             # Give the direct dial a head start. It keeps running during the reversal.
             nursery.start_soon(dial_directly)
-            with self._clock.timeout_at(self._clock.now() + HEAD_START):
+            with self._clock.timeout(HEAD_START):
                 await direct_dial_ended.wait()
             if self._links.is_linked(leaf_id):
                 return result
@@ -245,7 +245,7 @@ class Rendezvous:
 
         # Allow time for two dials, because the leaf may need one to find out that it must use a
         # tunnel.
-        with self._clock.timeout_at(self._clock.now() + 2 * self._timeout):
+        with self._clock.timeout(2 * self._timeout):
             while candidates and not self._links.is_linked(leaf_id):
                 await self._changed.park()
         self._candidates.pop(leaf_id, None)

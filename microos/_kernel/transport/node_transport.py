@@ -369,7 +369,7 @@ class NodeTransport:
 
     async def _exit_as_duplicate(self, original: Address) -> None:
         """Exit without announcing a departure, because the original process is still running."""
-        await self._clock.sleep_until(self._clock.now() + DUPLICATE_EXIT_DELAY)
+        await self._clock.sleep(DUPLICATE_EXIT_DELAY)
         raise StorageError(
             f"duplicate node ID: an older process at {original} uses the same ID, so this process "
             "is exiting; either data directory may be the copy, so stop both nodes, compare them "

@@ -252,7 +252,7 @@ class _Batcher(Generic[S]):
             delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
             if scheduler.now() + delay >= update.deadline:
                 return
-            await scheduler.sleep_until(scheduler.now() + delay)
+            await scheduler.sleep(delay)
             conflicts += 1
 
     def _take_batch(self) -> bool:
@@ -430,7 +430,7 @@ class _UpdateQueue(_Batcher[S]):
             if has_conflict:
                 # Another queue has changed the key, and `_attempt` has requeued the batch.
                 delay = CONFLICT_BACKOFF.jittered_delay(conflicts, self._random)
-                await scheduler.sleep_until(scheduler.now() + delay)
+                await scheduler.sleep(delay)
                 conflicts += 1
             else:
                 conflicts = 0

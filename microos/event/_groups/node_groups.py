@@ -119,7 +119,7 @@ class ConsumerGroups:
                 command = RemoveConsumers(tuple(sorted(orphans)[: limits.SESSIONS_MAX]))
                 await log.execute(GroupStateMachine, command, timeout=TIMEOUT)
             except MicroosError:
-                await clock.sleep_until(clock.now() + RETRY_DELAY)
+                await clock.sleep(RETRY_DELAY)
 
     async def wait_joined(self) -> None:
         """Wait until every consumer on this node has joined its group, or is standing by."""
@@ -164,7 +164,7 @@ class ConsumerGroups:
         clock = self.kernel.runtime.clock
         reason = ""
         timeout = ACCESS_CHECK_TIMEOUT * self.kernel.members.patience.factor
-        with clock.timeout_at(clock.now() + timeout):
+        with clock.timeout(timeout):
             while True:
                 try:
                     await self.kernel.log.barrier(timeout=timeout)
@@ -172,7 +172,7 @@ class ConsumerGroups:
                     return ""
                 except MicroosError as error:
                     reason = str(error)
-                await clock.sleep_until(clock.now() + RETRY_DELAY)
+                await clock.sleep(RETRY_DELAY)
         timed_out = (
             f"this node failed to catch up with the event log within {timeout:g} s; "
             "check the node's disk and network connectivity"

@@ -200,7 +200,7 @@ class EventFailures:
     async def _collect(self, timeout: float) -> list[MetricFamily]:
         """Return the cluster's gauges of stuck events and dead letters, by group."""
         # If this fails, we may merely count some that have expired.
-        with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + timeout):
+        with suppress(MicroosError), self._clock.timeout(timeout):
             await self.first_position()
         groups = self.summarize(self._expired_before)
         return [

@@ -341,7 +341,7 @@ class GroupConsumer:
                 if isinstance(error, RejectedError):
                     self._on_rejected(error)
                 with self._stopping.cancels():
-                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                    await self._clock.sleep(RETRY_DELAY)
         self._leases.settle(self)
         if self.is_forwarding:
             self._context.consumers.remove(self)
@@ -626,7 +626,7 @@ class GroupConsumer:
                 )
                 break
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                await self._clock.sleep(RETRY_DELAY)
         return GroupStateMachine.unwrap(data)
 
     def _leave_if_evicted(self, session: NodeSession) -> None:
@@ -664,7 +664,7 @@ class GroupConsumer:
         in_doubt = any(partition.progress.crashes for partition in partitions)
         end = None
         # This task also releases partitions, so an unresponsive event store must not block it.
-        with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + TIMEOUT):
+        with suppress(MicroosError), self._clock.timeout(TIMEOUT):
             end = await self._store.end() if in_doubt else 0
         if end is None:
             self._clock.call_at(self._clock.now() + RETRY_DELAY, self.notify)
@@ -706,7 +706,7 @@ class GroupConsumer:
                     return await next_page(self._store, self._clock, after, event_filter)
                 except MicroosError as error:
                     self._on_read_error(error)
-                    await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                    await self._clock.sleep(RETRY_DELAY)
 
     def _on_read_error(self, error: MicroosError) -> None:
         if str(error) != self._last_read_error:
@@ -722,7 +722,7 @@ class GroupConsumer:
             # Wait until there is something to commit, and then let more of it accumulate.
             while not (core.has_progress or self._failures or self._unreported_fitness()):
                 await self._progressed.park()
-            with self._clock.timeout_at(self._clock.now() + COMMIT_INTERVAL):
+            with self._clock.timeout(COMMIT_INTERVAL):
                 while not core.is_urgent:
                     await self._urgent_commit.park()
 
@@ -793,7 +793,7 @@ class GroupConsumer:
                     self._report_rejected_letter(letter, record.topic, error)
             except MicroosError:
                 pass  # Unlike a rejection, an outage ends without an operator.
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._clock.sleep(RETRY_DELAY)
             if self._must_leave:
                 return False
         return True  # The event was skipped, so it needs no dead letter.

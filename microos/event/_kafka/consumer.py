@@ -151,7 +151,7 @@ class KafkaConsumer(GroupConsumer):
         # The cluster decides who may use the group's name, and who is fit to consume.
         while self._log_consumer.session is None or self._log_consumer.is_passed_over:
             self.has_joined.set()  # The log consumer has joined, or is standing by.
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._clock.sleep(RETRY_DELAY)
         try:
             for topic in self._patterns:
                 if "*" not in topic:
@@ -255,7 +255,7 @@ class KafkaConsumer(GroupConsumer):
             with suppress(MicroosError):
                 partitions = await self.cluster.run(self.cluster.partitions, self._patterns)
                 membership.topics = sorted({topic for topic, _ in partitions})
-            await self._clock.sleep_until(self._clock.now() + DISCOVERY_INTERVAL)
+            await self._clock.sleep(DISCOVERY_INTERVAL)
 
     # Failures.
 
@@ -305,7 +305,7 @@ class KafkaConsumer(GroupConsumer):
                     for position, each in updates.items():
                         if self._unreported[position] is each:  # Keep a newer update.
                             del self._unreported[position]
-            await self._clock.sleep_until(self._clock.now() + COMMIT_INTERVAL)
+            await self._clock.sleep(COMMIT_INTERVAL)
 
     async def _store_dead_letter(self, letter: DeadLetter) -> bool:
         """Store a dead letter, and report it to the cluster before its offset can be committed."""
@@ -324,7 +324,7 @@ class KafkaConsumer(GroupConsumer):
         with suppress(MicroosError):
             await self._kernel.log.execute(GroupStateMachine, report, timeout=TIMEOUT)
             return True
-        await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+        await self._clock.sleep(RETRY_DELAY)
         return False
 
 

@@ -36,4 +36,4 @@ async def next_page(
         try:
             return await store.read(after, event_filter, until=clock.now() + wait)
         except (UnavailableError, UncertainError):
-            await clock.sleep_until(clock.now() + RETRY_DELAY)
+            await clock.sleep(RETRY_DELAY)

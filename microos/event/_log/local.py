@@ -423,12 +423,12 @@ class EventLog:
     async def _wait_for_disk_check(self) -> None:
         """Sleep until the next check: briefly if space is short, and longest if the log is idle."""
         if self.state_machine.is_paused or self._kernel.members.adverts.own.is_low_on_space:
-            await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL_LOW)
+            await self._clock.sleep(DISK_POLL_INTERVAL_LOW)
             return
         with self._clock.timeout_at(next_second(self._clock.now() + DISK_POLL_INTERVAL_IDLE)):
             if not self._has_old_files:  # Expired files must be deleted even if the log is idle.
                 await self._changed.wait()
-            await self._clock.sleep_until(self._clock.now() + DISK_POLL_INTERVAL)
+            await self._clock.sleep(DISK_POLL_INTERVAL)
 
     async def _remove_old_files(self) -> None:
         # Unless the disk is nearly full, keep the files that expiry callbacks are still reading.

@@ -548,7 +548,7 @@ class ChunkReplication:
                 if inventory.last < (self._handover_end or 0):
                     furthest = self._log_progress.get(node_id, inventory.progress)
                     self._log_progress[node_id] = max(furthest, inventory.progress)
-            await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+            await self._clock.sleep(POLL_INTERVAL)
 
     # Request handling.
 

@@ -400,7 +400,7 @@ class SubscriptionDirectory:
 
     async def wait_known(self, name: str) -> None:
         """Wait until each live peer knows a subscription of this process, or has fallen silent."""
-        with self._clock.timeout_at(self._clock.now() + ENTRY_MAX):
+        with self._clock.timeout(ENTRY_MAX):
             await self._wait_joined()
             # Look again after each round, because an introducer may have named further peers.
             while awaited := [peer for peer in self._peers.values() if peer.delays(name)]:
@@ -447,13 +447,13 @@ class SubscriptionDirectory:
 
     async def wait_introduced(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for `is_introduced`."""
-        with self._clock.timeout_at(self._clock.now() + timeout):
+        with self._clock.timeout(timeout):
             while not self.is_introduced():
                 await self._publish_waiters.park()
 
     async def wait_informed(self, timeout: float = inf) -> None:
         """Wait up to `WAIT_MAX` for the subscriptions that exist in the cluster."""
-        with self._clock.timeout_at(self._clock.now() + min(timeout, WAIT_MAX)):
+        with self._clock.timeout(min(timeout, WAIT_MAX)):
             await self._wait_joined()
             while awaited := self._awaited_by_first_message():
                 for peer in awaited:
@@ -511,7 +511,7 @@ class SubscriptionDirectory:
         if self._is_joining(deadline):
             async with self._join_lock:  # Thousands of subscriptions may wait, but only one polls.
                 while self._is_joining(deadline):
-                    await self._clock.sleep_until(self._clock.now() + JOIN_POLL_INTERVAL)
+                    await self._clock.sleep(JOIN_POLL_INTERVAL)
 
     def _is_joining(self, deadline: float) -> bool:
         return not self._is_joined() and self._clock.now() < deadline
@@ -545,7 +545,7 @@ class SubscriptionDirectory:
         for seconds while the acknowledgment lies unread, and that counts as a single step.
         """
         while self._subscription_waiters:
-            await self._clock.sleep_until(self._clock.now() + WAIT_MAX / SILENCE_STEPS)
+            await self._clock.sleep(WAIT_MAX / SILENCE_STEPS)
             for peer in self._peers.values():
                 if peer.is_live and (peer.backlog.added or peer.backlog.in_flight):
                     peer.silent_steps += 1
@@ -713,7 +713,7 @@ class SubscriptionDirectory:
                 if error.reason == "unknown_endpoint":
                     self._forget(peer)  # The node has restarted, and hasn't used messages since.
                 else:
-                    await self._clock.sleep_until(self._clock.now() + RETRY_BACKOFF.delay(failures))
+                    await self._clock.sleep(RETRY_BACKOFF.delay(failures))
                     failures += 1
                     self._review(peer)  # Give up on a silent peer that gossip has never listed.
         return None

@@ -316,13 +316,13 @@ class MessageSender:
         for outbox in full:
             if outbox.is_slow or outbox.count < IN_FLIGHT_MAX:
                 continue
-            with self._clock.timeout_at(self._clock.now() + WAIT_MAX) as scope:
+            with self._clock.timeout(WAIT_MAX) as scope:
                 while outbox.count >= IN_FLIGHT_MAX:
                     await self._confirmed.park()
             outbox.is_slow = scope.cancelled_caught
 
     async def _finish_sending(self) -> None:
         """Keep the links open for the messages that are still waiting behind an earlier batch."""
-        with self._clock.timeout_at(self._clock.now() + EXIT_WAIT_MAX):
+        with self._clock.timeout(EXIT_WAIT_MAX):
             while self._outboxes:
                 await self._confirmed.park()

@@ -302,7 +302,7 @@ class CacheLookup:
         ended = trio.Event()
         if self._cache.kernel.tasks.spawn(partial(self._write_value, data, claim, ended)):
             self._is_storing = True
-            with self._clock.timeout_at(self._clock.now() + self._store_time(at_least=0.0)):
+            with self._clock.timeout(self._store_time(at_least=0.0)):
                 await ended.wait()
 
     async def _write_value(self, data: bytes, claim: Version, ended: trio.Event) -> None:
@@ -342,7 +342,7 @@ class CacheLookup:
         spares[self._key, claim] = self
         longest = self._cache.kernel.settings.kv.timeout
         duration = min(SPARE_TIME_RATIO * self._claim_latency, longest)
-        await self._clock.sleep_until(self._clock.now() + duration)
+        await self._clock.sleep(duration)
         if spares.get((self._key, claim)) is self:  # A caller that takes the claim removes it.
             del spares[self._key, claim]
             await self._release(claim)
@@ -377,7 +377,7 @@ class CacheLookup:
     async def _wait_for_change(self, claim: Item[bytes]) -> Item[bytes] | None:
         """Return what replaces a claim, or raise `MicroosError` if the store stops responding."""
         while True:
-            with self._clock.timeout_at(self._clock.now() + self._store_time()):
+            with self._clock.timeout(self._store_time()):
                 async for state in self._cache.claims.watch(self._key):
                     if state is None or state.version != claim.version:
                         return state
@@ -408,7 +408,7 @@ class CacheLookup:
             if not cache.kernel.tasks.spawn(partial(self._write_claim, write, replaced, loader)):
                 return True  # The node has stopped.
             cache.claim_writes[self._key] = write
-        with self._clock.timeout_at(self._clock.now() + self._store_time()):
+        with self._clock.timeout(self._store_time()):
             await write.ended.wait()
             return self._claim is not None or write.has_failed
         # Give up the claim if it still arrives. A load that began before it could have missed an
@@ -464,7 +464,7 @@ class CacheLookup:
             except MicroosError as error:
                 if isinstance(error, LimitError):
                     self.has_failed = False  # There is no room for the marker, so delete the claim.
-                await self._clock.sleep_until(self._clock.now() + RELEASE_RETRY_DELAY)
+                await self._clock.sleep(RELEASE_RETRY_DELAY)
 
     async def _find_claim(self, token: bytes, replaced: Version) -> Version:
         """Return the version of a claim whose write had an unknown outcome.

@@ -175,7 +175,7 @@ class DurableExpiry:
             try:
                 await self._step()
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                await self._clock.sleep(RETRY_DELAY)
 
     async def _step(self) -> None:
         """Commit the most urgent command, or wait until one may be necessary."""
@@ -184,13 +184,13 @@ class DurableExpiry:
             await self._resume()
         elif self._needs_reading():
             await self._commit_reading(self._read_wall_clock())
-            await self._clock.sleep_until(self._clock.now() + TICK_INTERVAL_MIN)
+            await self._clock.sleep(TICK_INTERVAL_MIN)
         elif now >= self._next_tick():
             tick = DurableTick(self._settings.durable_quota)
             await self._kernel.log.execute(
                 DurableStateMachine, tick, timeout=self._settings.timeout
             )
-            await self._clock.sleep_until(self._clock.now() + TICK_INTERVAL_MIN)
+            await self._clock.sleep(TICK_INTERVAL_MIN)
         else:
             self._sleeping_until = self._next_step()
             with trio.CancelScope() as self._sleep_scope:
@@ -263,5 +263,5 @@ class DurableExpiry:
         """Record a late step of the wall clock, which the next start would take for downtime."""
         if self._needs_reading():
             # A node must be able to stop without a quorum.
-            with suppress(MicroosError), self._clock.timeout_at(self._clock.now() + STOP_DELAY_MAX):
+            with suppress(MicroosError), self._clock.timeout(STOP_DELAY_MAX):
                 await self._commit_reading(self._read_wall_clock())

@@ -420,7 +420,7 @@ class DurableStore:
             except LimitError:
                 break  # The bucket's next write reports this.
             except MicroosError:
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                await self._clock.sleep(RETRY_DELAY)
         self._is_checking_names = False
 
     def is_writable(self, bucket: str) -> bool:
@@ -462,7 +462,7 @@ class DurableStore:
             # give up while there is still time to say why, before the next query simply times out.
             if self._clock.now() + 2 * RETRY_DELAY >= deadline:
                 raise _not_promoted_error(bucket, volatile_voters)
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._clock.sleep(RETRY_DELAY)
 
     @contextmanager
     def watching(self, bucket: str, name: bytes) -> Iterator[trio.Event]:
@@ -508,7 +508,7 @@ class DurableStore:
                     else:
                         self._wake_watchers(changes.hashes)
                     delay = POLL_DELAY
-                await self._clock.sleep_until(self._clock.now() + delay)
+                await self._clock.sleep(delay)
         finally:
             self._is_polling = False
             self._wake_all_watchers()  # If the node has stopped, their next reads will raise.
@@ -624,7 +624,7 @@ class DurableStore:
     async def _changes_after(self, poll: PollDurableChanges) -> DurableKeyChanges:
         """Report the changes since the poll's revision, waiting for a command if there are none."""
         if poll.after == self.state_machine.revision:
-            with self._clock.timeout_at(self._clock.now() + POLL_WAIT):
+            with self._clock.timeout(POLL_WAIT):
                 await self._state_changed.wait()
 
         revision = self.state_machine.revision
@@ -731,7 +731,7 @@ class _UpdateTurns:
             self._grant(name, turn)
             return
         try:
-            with self._clock.timeout_at(self._clock.now() + TURN_WAIT):
+            with self._clock.timeout(TURN_WAIT):
                 await turn.wait()
         finally:
             if not turn.is_set():  # The wait has timed out, or was cancelled.

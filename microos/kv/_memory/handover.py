@@ -156,7 +156,7 @@ async def wait_for_last_epoch(kernel: Kernel, deadline: float) -> None:
     clock = kernel.runtime.clock
     settings = kernel.settings.ring
     with clock.timeout_at(deadline), kernel.quorum_check.until_cluster_gone():
-        await clock.sleep_until(clock.now() + settings.batch_window)  # Gossip is much faster.
+        await clock.sleep(settings.batch_window)  # Gossip is much faster.
         with suppress(MicroosError):
             await kernel.log.barrier(timeout=settings.batch_window_max)
 

@@ -167,7 +167,7 @@ class DataLossReporter:
         await self._report(empty_after=EMPTY_AFTER)
 
     async def _report_last(self) -> None:
-        with self._clock.timeout_at(self._clock.now() + STOP_TIMEOUT):
+        with self._clock.timeout(STOP_TIMEOUT):
             await self._report(empty_after=0.0)
 
     async def _report(self, *, empty_after: float) -> None:

@@ -115,9 +115,9 @@ class SavedKeys:
         # A client can repeat a write that we turn away, but not one that we leave unanswered.
         core = self._driver.core
         core.is_closing = True
-        with self._clock.timeout_at(self._clock.now() + kernel.settings.kv.timeout):
+        with self._clock.timeout(kernel.settings.kv.timeout):
             while core.is_coordinating:
-                await self._clock.sleep_until(self._clock.now() + POLL_INTERVAL)
+                await self._clock.sleep(POLL_INTERVAL)
 
         core.replica.is_frozen = True
         if not await self._mirror.seal(core.replica):
@@ -155,7 +155,7 @@ class SavedKeys:
         # Keys that barely fit only become fatal once the application is at work. A few small ones
         # can't be the cause of that, so they outlast any number of crashes.
         if self._driver.core.replica.store.size > LARGE_STORE:
-            await self._clock.sleep_until(self._clock.now() + SURVIVAL_TIME)
+            await self._clock.sleep(SURVIVAL_TIME)
         self._record_attempts(0)
 
     def _record_attempts(self, count: int) -> None:
@@ -291,7 +291,7 @@ class SavedKeys:
                 raise UnusableMirrorError("other nodes have taken over the ring")
             await self._submit_restore(ring)
             if kernel.ring.is_restoring:  # The command has failed, or hasn't been applied yet.
-                await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+                await self._clock.sleep(RETRY_DELAY)
 
     async def _submit_restore(self, ring: Ring) -> None:
         """Try once to commit `RestoreRing`. Only the ring shows whether that has worked."""

@@ -162,7 +162,7 @@ class KeyWatches:
                 may_be_deleted = None in key.heads.values() and not is_tombstone(known)
                 if may_be_deleted or key.declined_by is not None:
                     # No report may ever come, so have the caller poll the key.
-                    with self._clock.timeout_at(self._clock.now() + REREAD_INTERVAL) as scope:
+                    with self._clock.timeout(REREAD_INTERVAL) as scope:
                         await key.reported.park()
                     if scope.cancelled_caught:
                         return known

@@ -16,7 +16,7 @@ woken early.
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from math import inf
 from types import TracebackType
@@ -166,6 +166,12 @@ class NodeClock:
 
     def timeout_at(self, at: float) -> AbstractContextManager[trio.CancelScope]:
         return _Timeout(self, at)
+
+    def sleep(self, seconds: float) -> Awaitable[None]:
+        return self.sleep_until(self.now() + seconds)
+
+    def timeout(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
+        return self.timeout_at(self.now() + seconds)
 
     def call_at(self, at: float, fn: Callable[[], object]) -> Callable[[], None]:
         if at >= self._never:

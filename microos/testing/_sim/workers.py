@@ -180,7 +180,7 @@ class SimulatedWorker(WorkerRegistry):
 
     async def _sleep(self, seconds: float) -> None:
         clock = self._process.clock
-        await clock.sleep_until(clock.now() + seconds)
+        await clock.sleep(seconds)
 
     def _release_locks(self) -> None:
         self._shared.live.pop(self._path, None)

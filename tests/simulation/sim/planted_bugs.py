@@ -1383,8 +1383,8 @@ PLANTED_BUGS = (
         name="keeps-tasks-behind-a-slow-one",
         breaks="Tasks that were assigned ahead wait for a stuck worker while another is free.",
         module="microos.task._slots",
-        text="self._clock.now() + WAIT_MAX",
-        replacement="self._clock.now() + 1000",
+        text="timeout(WAIT_MAX)",
+        replacement="timeout(1000)",
         scenario="tests/unit/task/test_assigning_ahead.py::"
         "test_tasks_behind_a_slow_one_move_to_another_worker_at_no_cost",
     ),

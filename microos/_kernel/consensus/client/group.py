@@ -333,7 +333,7 @@ class ClientGroup:
 
             if await self._try_to_begin_log():
                 return
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._clock.sleep(RETRY_DELAY)
 
     def _usable_in_region(self) -> list[NodeId]:
         members = self._parts.members.with_log_in_region()
@@ -849,7 +849,7 @@ class ClientGroup:
 
             # Either the member has failed, or its index belongs to a history that has since been
             # replaced. Ask again, perhaps with another member.
-            await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+            await self._clock.sleep(RETRY_DELAY)
 
     async def _request_read_index(self, deadline: float) -> bytes:
         if self.source is None:

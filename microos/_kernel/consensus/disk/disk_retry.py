@@ -42,4 +42,4 @@ async def retry_while_full(
             if was_full:
                 on_diagnostic(DiskWritable())
             return result
-        await clock.sleep_until(clock.now() + RETRY_DELAY)
+        await clock.sleep(RETRY_DELAY)

@@ -190,7 +190,7 @@ class SnapshotTransfers:
             before = outgoing.acknowledged
             self._fill_window(outgoing)
             outgoing.moved = trio.Event()
-            with self._clock.timeout_at(self._clock.now() + RESEND_AFTER):
+            with self._clock.timeout(RESEND_AFTER):
                 await outgoing.moved.wait()
             now = self._clock.now()
             if outgoing.acknowledged > before:

@@ -138,7 +138,7 @@ class RaftSnapshots:
                         self._runtime.observe, "warning", "node.snapshot_failed", reason=str(error)
                     )
                     is_reported = True
-            await self._clock.sleep_until(self._clock.now() + SNAPSHOT_BACKOFF)
+            await self._clock.sleep(SNAPSHOT_BACKOFF)
         self._is_taking_snapshot = False
 
     async def _write_snapshot(self) -> None:

@@ -174,7 +174,7 @@ class RaftStorage:
                 log_event(self._observe, "error", "node.storage_failed", reason=str(error))
                 return
             self.set_status("failed", f"{error}; repair the disk, and the node resumes by itself")
-        await self._clock.sleep_until(self._clock.now() + RETRY_DELAY)
+        await self._clock.sleep(RETRY_DELAY)
 
     async def _write_log(self, batches: Sequence[PersistBatch]) -> None:
         started = self._writing_since = self._clock.now()

@@ -429,11 +429,11 @@ class StateStreamer:
         await wait_until(lambda: group.state_machines.applied != position or group.leader != leader)
         # Members-only and routine entries wait for an urgent one, or for `_flush`.
         if stream.wanted <= position:
-            with self._clock.timeout_at(self._clock.now() + FEED_WAIT) as stream.batch_delay:
+            with self._clock.timeout(FEED_WAIT) as stream.batch_delay:
                 await wait_until(lambda: has_news_after(position))
         # Give the follower's next command time to acknowledge the entries in a response.
         if stream.piggybacked > position and stream.wanted <= stream.piggybacked:
-            with self._clock.timeout_at(self._clock.now() + RESEND_AFTER) as stream.batch_delay:
+            with self._clock.timeout(RESEND_AFTER) as stream.batch_delay:
                 await wait_until(lambda: has_news_after(stream.piggybacked))
 
     async def _wait_leader(self, group: MemberGroup) -> NodeId:
@@ -442,7 +442,7 @@ class StateStreamer:
         Raises:
             UnavailableError: If no leader is known within the failover timeout.
         """
-        with self._clock.timeout_at(self._clock.now() + self._failover_timeout):
+        with self._clock.timeout(self._failover_timeout):
             await group.consensus.wait_until(lambda: group.leader is not None)
         if group.leader is None:
             raise UnavailableError(group.reason())

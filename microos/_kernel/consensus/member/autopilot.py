@@ -63,7 +63,7 @@ class AutopilotDriver:
             settings = self.settings
             is_changing = self._propose_change()
             interval = settings.heartbeat_interval if is_changing else settings.election_timeout_max
-            with self.clock.timeout_at(self.clock.now() + interval):
+            with self.clock.timeout(interval):
                 await self._notified.wait()
 
     def _propose_change(self) -> bool:

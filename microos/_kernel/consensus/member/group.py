@@ -173,7 +173,7 @@ class MemberGroup:
                     "the read could not be confirmed: this node's log differs from the leader's, "
                     "as after a rollback of the voters' disks; retry in a few seconds"
                 )
-            await self._clock.sleep_until(self._clock.now() + RECHECK_DELAY)
+            await self._clock.sleep(RECHECK_DELAY)
             index = await self._requests.barrier(deadline)
         self.freshness.confirm(started)
         return index
