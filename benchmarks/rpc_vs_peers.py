@@ -298,18 +298,18 @@ def floor(port: str) -> None:
         stream = await trio.open_tcp_stream("127.0.0.1", int(port))
         stream.setsockopt(6, 1, True)
         pending: dict[int, tuple[trio.lowlevel.Task, list[bytes]]] = {}
-        outbox: list[bytes] = []
+        unsent: list[bytes] = []
         awake = trio.Event()
         count = 0
 
         async def write() -> None:
             nonlocal awake
             while True:
-                if not outbox:
+                if not unsent:
                     awake = trio.Event()
                     await awake.wait()
-                data = b"".join(outbox)
-                outbox.clear()
+                data = b"".join(unsent)
+                unsent.clear()
                 await stream.send_all(data)
 
         async def read() -> None:
@@ -326,7 +326,7 @@ def floor(port: str) -> None:
             count += 1
             response: list[bytes] = []
             pending[count] = (trio.lowlevel.current_task(), response)
-            outbox.append(frame(count, BODY))
+            unsent.append(frame(count, BODY))
             awake.set()
             await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
             return response[0]

@@ -50,9 +50,9 @@ SENDERS_MAX = 4096
 """The maximum number of authenticated senders whose subkeys and packet counters are tracked."""
 
 # Queues. `statistics()` reports the bound, overflow policy and drop count of each.
-LINK_OUTBOX_FRAMES = 4096
-LINK_OUTBOX_BYTES = 8 * MIB
-"""Frames that overflow a link's outbox are dropped and reported; Raft and gossip both recover."""
+LINK_QUEUE_FRAMES = 4096
+LINK_QUEUE_BYTES = 8 * MIB
+"""Frames that overflow a link's send queue are dropped and reported; Raft and gossip recover."""
 
 REPLAY_BYTES = 32 * MIB
 """The unacknowledged output that a connection keeps, so that it can be resumed if it is dropped.
@@ -66,7 +66,7 @@ REPLACED_STREAMS_MAX = 4
 """How many replaced sockets of one connection stay open while its peer hasn't switched yet."""
 
 LINK_BULK_BYTES = 4 * MIB
-"""The outbox limit for RPC frames. Flow control (`RPC_WINDOW`) keeps usage far below this."""
+"""The send queue's limit for RPC frames. Flow control (`RPC_WINDOW`) keeps usage far below this."""
 
 LINKS_MAX = 1024
 """The maximum number of open connections, inbound and outbound combined.
@@ -838,7 +838,7 @@ assert (
 assert KV_DURABLE_BATCH_BYTES + KV_VALUE_MAX + 32 * KIB < COMMAND_MAX
 assert COMMAND_MAX < WAL_BATCH_MAX <= SEGMENT_BYTES // 2
 assert SNAPSHOT_CHUNK <= FRAME_SMALL
-assert FRAME_MAX <= LINK_OUTBOX_BYTES
+assert FRAME_MAX <= LINK_QUEUE_BYTES
 assert 4 * (RPC_WINDOW + 2 * RPC_FRAME_MAX) < LINK_BULK_BYTES
 assert STREAM_ITEM_MAX + KIB < RPC_BODY_MAX
 assert MESSAGE_MAX < MESSAGES_WAITING_BYTES

@@ -142,22 +142,22 @@ def _run(
     inherited = {name: value for name, value in os.environ.items() if name != "MICROOS_SECRET"}
 
     with guarded_tree(connection) as tree:
-        forwarder = _SignalForwarder(tree)
+        handler = _SignalHandler(tree)
         # Install the signal handlers before spawning the child process, or an early signal would
         # kill this process and orphan the child.
-        with signal_handlers(dict.fromkeys(SIGNALS, forwarder.on_signal)):
+        with signal_handlers(dict.fromkeys(SIGNALS, handler.on_signal)):
             try:
                 process = tree.start(command, inherited | variables)
             except OSError as error:
                 sys.stderr.write(f"microos: cannot run {command[0]}: {error.strerror}\n")
                 return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-            forwarder.forward_to(process)
+            handler.forward_to(process)
 
             # While we wait, another thread terminates the command if the lock is lost.
             watcher = _LockWatcher(stream, process, tree)
             watcher.start()
             code = _wait(process, tree)
-            if forwarder.was_signaled:
+            if handler.was_signaled:
                 tree.terminate()  # A shell that a signal has killed leaves its children running.
         watcher.release()
 
@@ -176,7 +176,7 @@ def _wait(process: subprocess.Popen[bytes], tree: ProcessTree) -> int:
             tree.refresh()
 
 
-class _SignalForwarder:
+class _SignalHandler:
     """Passes signals on to the command, and holds back those that arrive before it has started."""
 
     def __init__(self, tree: ProcessTree) -> None:

@@ -114,7 +114,7 @@ class NodePlan:
     disk: SystemDisk | None = None
     """The directory, if this process holds it. Otherwise, the node keeps its files in memory."""
     registry: SiblingRegistry | None = None
-    """This process's registration, if it shares a directory."""
+    """This process's record, if it shares a directory."""
     start_agent: Callable[[], Awaitable[None]] | None = None
     """Set if the node is a client of the directory's member, whose settings it has."""
     agent_dir: Path | None = None

@@ -42,7 +42,7 @@ from microos._hosting.workers.siblings import (
 from microos._kernel.net import wire
 from microos._kernel.net.local import WORKERS_DIRECTORY, sockets
 from microos._kernel.storage.files import storage_error
-from microos._kernel.workers.registry import WorkerRegistration
+from microos._kernel.workers.registry import ProcessRecord
 from microos._kernel.workers.secret_keys import check_secret_keys, secret_key_digests
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.settings import Settings
@@ -116,7 +116,7 @@ async def enter_runner_directory(
     stack: AsyncExitStack, plan: NodePlan, server: AppServer | None
 ) -> NodePlan:
     """Register a client of daemons in a temporary directory, only to share a task runner."""
-    own = _registration(plan, server)
+    own = _own_record(plan, server)
     parent = server.pid if server is not None and server.has_workers else os.getppid()
     try:
         directory = await trio.to_thread.run_sync(temporary_directory, parent, own, plan.settings)
@@ -180,7 +180,7 @@ def _differ_in_one_name(first: Path, second: Path) -> bool:
 def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistry | None:
     """Return the registry of the directory that this process shares, or None if it shares none."""
     settings = plan.settings
-    own = _registration(plan, server)
+    own = _own_record(plan, server)
     if settings.data_dir is not None:
         # Resolve symlinks now, because one in a release's folder is deleted with that release.
         directory = Path(os.path.realpath(settings.data_dir))
@@ -201,13 +201,13 @@ def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistr
     return SiblingRegistry(temporary_directory(parent, own, settings), own, is_temporary=True)
 
 
-def _registration(plan: NodePlan, server: AppServer | None) -> WorkerRegistration:
+def _own_record(plan: NodePlan, server: AppServer | None) -> ProcessRecord:
     """Describe this process for the others in its directory."""
     settings = plan.settings
     keys = parse_keys(settings.secret) if settings.secret else ()
     server_pid = os.getpid() if server is None else server.pid
     is_script = not plan.services and server is None
-    return WorkerRegistration(
+    return ProcessRecord(
         pid=os.getpid(),
         protocol=wire.VERSION,
         pid_namespace=platform.pid_namespace(),
@@ -284,16 +284,14 @@ def _raise_unless_disk_may_be_full(error: OSError, settings: Settings) -> None:
         ) from error
     folder = Path(os.path.realpath(settings.data_dir), WORKERS_DIRECTORY)
     if isinstance(error, PermissionError) and Path(error.filename or "").is_relative_to(folder):
-        # Without a registration, this worker would lock its siblings out.
+        # Without a process record, this worker would lock its siblings out.
         raise storage_error(error, WORKERS_DIRECTORY) from error
     if live_processes(settings.data_dir):  # They hold the directory, or are about to.
         raise storage_error(error, WORKERS_DIRECTORY) from error
     # If the directory is unusable for another reason, locking it raises a descriptive error.
 
 
-async def _wait_for_member(
-    registry: SiblingRegistry, agent: Companion
-) -> WorkerRegistration | None:
+async def _wait_for_member(registry: SiblingRegistry, agent: Companion) -> ProcessRecord | None:
     """Return the directory's member once it listens, having started the agent if there was none.
 
     Without a member, the node opens all the same, and keeps trying (`_hosting/workers/sharing.py`).
@@ -326,7 +324,7 @@ async def _wait_for_member(
 
 
 async def _warn_if_outdated(
-    plan: NodePlan, registry: SiblingRegistry, member: WorkerRegistration
+    plan: NodePlan, registry: SiblingRegistry, member: ProcessRecord
 ) -> None:
     """Warn if the member has other settings, unless a reload is about to replace it."""
     own = registry.own

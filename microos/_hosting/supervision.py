@@ -49,7 +49,7 @@ async def hurry_tasks_if_site_stops(
     stopped_at = kernel.runtime.clock.now()
     while True:
         await trio.sleep(DRAIN_PATIENCE)
-        with suppress(OSError):  # The registrations are unreadable.
+        with suppress(OSError):  # The process records are unreadable.
             if await _is_site_down(server, registry):
                 kernel.shutdown.leases.hurry_tasks(stopped_at)
                 return

@@ -64,11 +64,11 @@ from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.portal.threads import BlockingFrontEnd, ThreadBlock
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
-from microos._kernel.workers.registry import Registrations, WorkerRegistration
+from microos._kernel.workers.registry import ProcessRecord, ProcessRecords
 from microos._kernel.workers.secret_keys import check_secret_keys
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.log._forwarding import LogForwarder, pack_exception
+from microos.log._forwarding import LogShipper, pack_exception
 from microos.log._handlers import appending_to_logs, resume_handlers, share_log_files
 from microos.log._levels import apply_overrides
 from microos.log._output import pause_logging
@@ -163,7 +163,7 @@ def run_child(descriptors: list[int], loaded: LoadedApplication | None = None) -
 
     Args:
         descriptors: The channel to the parent, followed by those whose closing tells others that
-            this process is gone: the keeper's lifeline, and the worker's registration.
+            this process is gone: the keeper's lifeline, and the worker's record.
     """
     channel, *held = descriptors
     for descriptor in held:
@@ -363,11 +363,11 @@ class ChildNodes:
 async def _follow_agent(kernel: Kernel, directory: Path) -> None:
     """Keep the address of the directory's member as a seed, so as to find a restarted agent."""
     known: list[Address] = []
-    live: list[WorkerRegistration] = []
+    live: list[ProcessRecord] = []
     pacer = ReadPacer(kernel)
     while True:
         # While there is no member, poll often (None), and let requests wait (`restarts_voter`).
-        await pacer.pause(Registrations(live, {}) if known else None, AGENT_POLL_INTERVAL)
+        await pacer.pause(ProcessRecords(live, {}) if known else None, AGENT_POLL_INTERVAL)
         live = await trio.to_thread.run_sync(live_processes, directory, abandon_on_cancel=True)
         current = [each.address for each in live if each.is_member and each.address]
         kernel.quorum_check.restarts_voter = not current
@@ -414,7 +414,7 @@ class _TaskProcess:
         self._nodes = ChildNodes(setup, self._cleanup)
         self._main_thread = MainThread(setup.application.directory)
         self._telemetry = _ForwardedTelemetry(setup)
-        self._logs = LogForwarder(lambda data: parent.send(ChildLog(data)))
+        self._logs = LogShipper(lambda data: parent.send(ChildLog(data)))
         self._observe = make_observer(None)
         self._is_busy = False
 

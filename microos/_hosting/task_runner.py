@@ -1,6 +1,6 @@
 """The task runner: a companion that runs the `def` tasks of a machine's workers.
 
-    gunicorn ── workers ┄┄ their registrations ┄┄▶ runner ── fork server ── keepers ── children
+    gunicorn ── workers ┄┄ their records ┄┄▶ runner ── fork server ── keepers ── children
 
 It is a client with a task worker and no services, and stands in for the workers that name it
 (`companions/runner_user.py`). It takes tasks only while there is such a worker, and with the best
@@ -41,7 +41,7 @@ from microos._hosting.workers.lifetime import POLL_INTERVAL, UNUSED_TIMEOUT, Com
 from microos._hosting.workers.pacing import ReadPacer
 from microos._hosting.workers.siblings import SiblingRegistry, live_processes
 from microos._kernel.execution.portal.front_ends import same_loop_adapter
-from microos._kernel.workers.registry import Registrations, WorkerRegistration
+from microos._kernel.workers.registry import ProcessRecord, ProcessRecords
 from microos._node.features import Features
 from microos._node.internals import features_of
 from microos.discovery._eligibility import Standing
@@ -169,7 +169,7 @@ async def _run(
 
 
 class _TaskRunner:
-    """Makes a task worker follow the registrations of the workers that it stands in for."""
+    """Makes a task worker follow the process records of the workers that it stands in for."""
 
     def __init__(
         self, features: Features, registry: SiblingRegistry, pool: ProcessPool, setup: RunnerSetup
@@ -187,11 +187,11 @@ class _TaskRunner:
         """The name by which workers choose this runner, or empty once they no longer can."""
         self._user_pids: set[int] = set()
         self._used_at = trio.current_time()
-        self._seen: Registrations | None = None
-        """The latest registrations, or None if none of them uses this runner."""
+        self._seen: ProcessRecords | None = None
+        """The latest process records, or None if none of them uses this runner."""
         pool.refresh_task_modules = self._follow_workers
 
-    def is_related(self, other: WorkerRegistration) -> bool:
+    def is_related(self, other: ProcessRecord) -> bool:
         """Return whether a process is one of our workers, or one that may have replaced them."""
         is_same_work = other.task_group == self._registry.own.task_group
         return other.role == "worker" and (is_same_work or other.server in self._servers)
@@ -251,6 +251,6 @@ class _TaskRunner:
             await trio.to_thread.run_sync(lock.unlink)
 
 
-def _best_standings(workers: Sequence[WorkerRegistration]) -> dict[str, Standing]:
+def _best_standings(workers: Sequence[ProcessRecord]) -> dict[str, Standing]:
     reported = sorted(item for worker in workers for item in worker.standings.items())
     return {service: Standing(*standing) for service, standing in reversed(reported)}

@@ -329,7 +329,7 @@ class Kernel:
     def _queues(self) -> Iterator[QueueStatistics]:
         yield from self.telemetry.queues()
         yield from self.members.gossip.queues()
-        yield from link_queues(self.transport.links.outboxes(), self.members.all())
+        yield from link_queues(self.transport.links.send_queues(), self.members.all())
         yield from self.calls.queues([path.calls for path in list(self.paths.open)])
         if self.finder.bootstrapper is not None:
             yield from self.finder.bootstrapper.queues()

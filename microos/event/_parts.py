@@ -16,7 +16,7 @@ from microos._base.python.arguments import require_seconds
 from microos._kernel.kernel import Kernel
 from microos.discovery._eligibility import Eligibility
 from microos.errors import UnavailableError
-from microos.event._groups.attempts import EventForwarder
+from microos.event._groups.attempts import EventPusher
 from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LagMeter
 from microos.event._groups.node_groups import ConsumerGroups
@@ -94,7 +94,7 @@ class EventParts:
             self.consumer_groups.add(consumer)
 
     def build_consumers(
-        self, declared: DurableSubscription, subscriber: MessageSubscriber | EventForwarder
+        self, declared: DurableSubscription, subscriber: MessageSubscriber | EventPusher
     ) -> list[GroupConsumer]:
         """Return a subscription's consumer for each place where its events are stored."""
         consumer = GroupConsumer(self.consumer_groups.context, declared, subscriber)

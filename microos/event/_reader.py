@@ -42,8 +42,8 @@ class LogCursor(NamedTuple):
     """How far a subscription has read the event log."""
 
     position: int
-    history_number: int
-    """The `StoreReads.history_number` under which the position was obtained."""
+    timeline: int
+    """The `StoreReads.timeline` under which the position was obtained."""
 
 
 class StoreReads:
@@ -57,9 +57,9 @@ class StoreReads:
         self._broker = broker
 
     @property
-    def history_number(self) -> int:
+    def timeline(self) -> int:
         """Increases whenever the log is replaced by one that reuses its positions."""
-        return self._kernel.state_machines.history
+        return self._kernel.state_machines.timeline
 
     def broker_for(self, event_filter: EventFilter, after: int | None = None) -> EventBroker | None:
         """Return the broker if it holds a filter's one pattern, and reject `after` if it does."""
@@ -106,31 +106,31 @@ class StoreReads:
         while True:
             # Check in every round, because the caller may have lost its permission while waiting.
             require_subscribable(self._access, event_filter.patterns)
-            if cursor.history_number != self.history_number:
+            if cursor.timeline != self.timeline:
                 cursor = self._rewound_to_fork(cursor)
 
             page = None
             with (
                 self._kernel.access_control.until_rules_change(),
-                state_machines.until_history_replaced(),
+                state_machines.until_timeline_replaced(),
             ):
                 page = await next_page(self.store, self._clock, cursor.position, event_filter)
-            if page is None:  # A change of the policy or of the history has cancelled the wait.
+            if page is None:  # A change of the policy or of the timeline has cancelled the wait.
                 continue
 
             # Move past the page even if the caller may read none of it.
             self.report_evicted(page, event_filter)
-            cursor = LogCursor(page.position, cursor.history_number)
+            cursor = LogCursor(page.position, cursor.timeline)
             events = self.readable(page.events)
             if events:
                 return events, cursor
 
     def _rewound_to_fork(self, cursor: LogCursor) -> LogCursor:
-        """Return where a cursor from an earlier history continues in the current one."""
-        # The new history reuses the positions from the fork on, so a cursor that stayed beyond the
+        """Return where a cursor from an earlier timeline continues in the current one."""
+        # The new timeline reuses the positions from the fork on, so a cursor that stayed beyond the
         # fork would skip events.
         last_shared = self._kernel.state_machines.forked_at - 1
-        return LogCursor(min(cursor.position, last_shared), self.history_number)
+        return LogCursor(min(cursor.position, last_shared), self.timeline)
 
     def report_evicted(self, page: EventPage, event_filter: EventFilter) -> None:
         if page.evicted:
@@ -172,7 +172,7 @@ class EventReader(ClosableIterator[Event[T]]):
         self._filter = event_filter
         self._codec = codec
         self._starts_at_end = after is None
-        self._cursor = LogCursor(after or 0, reads.history_number)
+        self._cursor = LogCursor(after or 0, reads.timeline)
         self._pending: deque[StoredEvent] = deque()
         self._subscription: BrokerSubscription | None = None
 
@@ -185,7 +185,7 @@ class EventReader(ClosableIterator[Event[T]]):
             return self._subscription.close
         if self._starts_at_end:
             end = await self._reads.store.end()
-            self._cursor = LogCursor(end, self._cursor.history_number)
+            self._cursor = LogCursor(end, self._cursor.timeline)
         return None
 
     @in_caller

@@ -10,6 +10,7 @@ from microos._base.python.exports import export_lazily
 if TYPE_CHECKING:
     from microos._base.types import Address, BootId, NodeId
     from microos.gossip.core import Gossip
+    from microos.gossip.effects import DialRequest, GossipEffects
     from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState
     from microos.gossip.messages import (
         DialCompleted,
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
         decode_datagram,
         decode_link,
     )
-    from microos.gossip.outbox import DialRequest, GossipEffects
 
 __all__ = [
     "Address",

@@ -34,6 +34,7 @@ from microos._base.encoding.codec import encode
 from microos._base.types import Address, NodeId, RandomSource
 from microos.errors import LimitError, RejectedError
 from microos.gossip import diagnostics
+from microos.gossip.effects import GossipEffects
 from microos.gossip.exchange import StateExchange
 from microos.gossip.leaving import GracefulLeave
 from microos.gossip.members import (
@@ -72,7 +73,6 @@ from microos.gossip.messages import (
     SuspectUpdate,
     UserState,
 )
-from microos.gossip.outbox import GossipEffects
 from microos.gossip.prober import UNHEALTHY_SCORE, Prober
 from microos.gossip.reconnect import NO_RESPONSE, JoinOutcome
 from microos.gossip.records import RecordFetcher, record_hash

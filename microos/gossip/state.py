@@ -6,7 +6,7 @@ core ──▶ Prober          detects failures through probes, indirect probes 
      ──▶ RecordFetcher   transfers records that are too large for a packet
      ──▶ Rejoiner        contacts seeds and dead members
      ──▶ GracefulLeave   announces this node's departure
-            └────────▶ GossipState: table, timers, broadcast queue, outbox, incarnation
+            └────────▶ GossipState: table, timers, broadcast queue, effects, incarnation
 
 Updates spread by UDP gossip. Where that can't work, each update is also *flooded*: sent once over a
 few links, which need no retransmission. Those are the links between a leaf and its uplinks and,
@@ -27,6 +27,7 @@ from microos.gossip import diagnostics
 from microos.gossip.awareness import Awareness
 from microos.gossip.broadcast import MESSAGES_MAX, BroadcastQueue, Subject, pack, retransmit_limit
 from microos.gossip.digest import RepairScheduler
+from microos.gossip.effects import DialRequest, EffectBuffer
 from microos.gossip.members import (
     CLIENT,
     OBSERVER,
@@ -49,7 +50,6 @@ from microos.gossip.messages import (
     SuspectUpdate,
     UserState,
 )
-from microos.gossip.outbox import DialRequest, GossipOutbox
 from microos.gossip.reconnect import JoinOutcome, Seed
 from microos.gossip.suspicion import Suspicion
 from microos.settings import GossipSettings
@@ -120,7 +120,7 @@ class GossipState:
         self.table = GossipTable()
         self.table.add(self.me)
         self.timers: TimerHeap[tuple[str, object]] = TimerHeap()
-        self.out = GossipOutbox(settings.datagram_size)
+        self.out = EffectBuffer(settings.datagram_size)
         """The messages and other effects that the driver has yet to perform."""
 
         # Telling clusters apart.

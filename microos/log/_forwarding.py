@@ -113,7 +113,7 @@ def _propagation(logger: logging.Logger) -> Iterator[logging.Logger]:
         yield logger
 
 
-class LogForwarder:
+class LogShipper:
     """The child's side.
 
     Args:
@@ -297,7 +297,7 @@ def _portable_message(record: logging.LogRecord) -> dict[str, object]:
 
 
 def emit_forwarded(data: bytes) -> None:
-    """Do what remains to be done with a record from a `LogForwarder`."""
+    """Do what remains to be done with a record from a `LogShipper`."""
     try:
         Context().run(_emit, pickle.loads(data))
     except Exception:

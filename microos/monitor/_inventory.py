@@ -118,7 +118,7 @@ class ReplacedHistory(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Records that the cluster has continued without some of what it had committed."""
 
     forked_at: int
-    """The new history's first position, which identifies the incident if several report it."""
+    """The new timeline's first position, which identifies the incident if several report it."""
     time: _Time
     reason: Annotated[str, msgspec.Meta(max_length=1024)]
     is_acknowledged: bool = False
@@ -258,7 +258,7 @@ class Inventory:
         self._callbacks: list[Callable[[], None]] = []
         kernel.state_machines.register(self.state_machine, self._inventory_changed)
         catalog.on_change(self._instances_changed)
-        kernel.state_machines.on_history_replaced(self._history_replaced)
+        kernel.state_machines.on_timeline_replaced(self._timeline_replaced)
 
         self._imports = imports
         imports.is_known_here = self._is_hosted
@@ -315,7 +315,7 @@ class Inventory:
                 self.losses.setdefault(name, ObservedLoss(self._clock.now()))
         self._notify()
 
-    def _history_replaced(self) -> None:
+    def _timeline_replaced(self) -> None:
         self._kernel.tasks.spawn(self._report_replaced_history)
 
     async def _report_replaced_history(self) -> None:
@@ -323,8 +323,8 @@ class Inventory:
         kernel = self._kernel
         reason = f"{kernel.name} had applied changes that the voters no longer have"
         report = ReplacedHistory(kernel.state_machines.forked_at, self._clock.wall(), reason)
-        # Keep trying, unless the history is replaced once more, which makes this report obsolete.
-        with kernel.state_machines.until_history_replaced():
+        # Keep trying, unless the timeline is replaced once more, which makes this report obsolete.
+        with kernel.state_machines.until_timeline_replaced():
             while True:
                 retry_at = self._clock.now() + REPORT_TIMEOUT
                 with suppress(MicroosError):

@@ -138,7 +138,7 @@ class CompositeStateMachine:
         self.cluster_version = 1
         """The current cluster version; see `sessions.CLUSTER_VERSION`."""
         self.leader_periods: tuple[LeaderPeriod, ...] = ()
-        """The most recent leader periods, oldest first, which identify this history."""
+        """The most recent leader periods, oldest first, which identify this timeline."""
 
     def begin(self, mark: SnapshotMark) -> None:
         """Advance the empty state to `mark`, the initial snapshot of a new cluster."""

@@ -1,4 +1,4 @@
-"""Tells two histories of one cluster apart, such as those before and after a disk rollback.
+"""Tells two *timelines* of one cluster apart, such as those before and after a disk rollback.
 
 Raft identifies an entry by its index and term, which assumes that no voter ever forgets anything.
 Voters that restart from a volume snapshot elect a leader for a term that was already used, and fill
@@ -39,7 +39,7 @@ def leader_period_at(periods: tuple[LeaderPeriod, ...], index: Index) -> LeaderP
 
 
 def first_replaced(periods: tuple[LeaderPeriod, ...], abandoned: LeaderPeriod | None) -> Index:
-    """Return the index at which a history forks from one whose last period was `abandoned`.
+    """Return the index at which a timeline forks from one whose last period was `abandoned`.
 
     If the fork precedes that period, the result assumes that the latest leader made it.
     """

@@ -1,7 +1,7 @@
 """Converts a caller's deadline to the callee's clock, however long the call was in transit.
 
 A call carries the time remaining until its deadline, but that value doesn't account for time spent
-in the caller's outbox or in the socket buffer of a suspended callee. Each call therefore also
+in the caller's send queue or in the socket buffer of a suspended callee. Each call therefore also
 carries a send timestamp from the caller's monotonic clock, and the callee tracks the smallest
 clock offset (arrival time minus send time) observed so far.
 

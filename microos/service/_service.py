@@ -417,12 +417,12 @@ class Service:
 
         Example:
             >>> mailer = microos.Service("mailer")
-            >>> outbox = asyncio.Queue()
+            >>> mails = asyncio.Queue()
             >>> @mailer.on("order.placed", group="mailer", durable=True)
             ... async def send_confirmation(order_id: str) -> None:
-            ...     await outbox.put(f"Thank you for order {order_id}")
+            ...     await mails.put(f"Thank you for order {order_id}")
             >>> _ = await node.events.topic("order.placed").publish("o-1")
-            >>> await outbox.get()
+            >>> await mails.get()
             'Thank you for order o-1'
         """
         if patterns and callable(patterns[0]):  # The decorator was used without parentheses.

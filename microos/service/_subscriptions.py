@@ -42,7 +42,7 @@ from microos.event._topic import (
 from microos.router._router import Router
 
 if TYPE_CHECKING:
-    from microos.service._webhooks import Recipient, WebhookForwarder, WebhookSender
+    from microos.service._webhooks import Recipient, WebhookPusher, WebhookSender
 
 
 class HttpSubscriptions:
@@ -63,7 +63,7 @@ class HttpSubscriptions:
         self._auth = auth
         self._subscribed: dict[RegistrationKey, Registration] = {}
         self._changed = trio.Event()
-        self._running: dict[DurableSubscription, tuple[WebhookForwarder, list[GroupConsumer]]] = {}
+        self._running: dict[DurableSubscription, tuple[WebhookPusher, list[GroupConsumer]]] = {}
         self._problems: set[tuple[str, str]] = set()
         """The groups and reasons that have been logged, and still apply."""
 
@@ -93,8 +93,8 @@ class HttpSubscriptions:
         with on_behalf_of(None), self._kernel.runtime.clock.timeout_at(deadline):
             for subscription in request.subscriptions:
                 declared = _declare(request.service, [subscription])
-                forwarder = self._sender.forwarder(request.service)
-                consumer, *_ = self._events.build_consumers(declared, forwarder)
+                pusher = self._sender.pusher(request.service)
+                consumer, *_ = self._events.build_consumers(declared, pusher)
                 await consumer.reserve_group()
             return request
         raise UnavailableError(
@@ -160,18 +160,18 @@ class HttpSubscriptions:
         problems: set[tuple[str, str]] = set()
         wanted = self._wanted(problems)
         for declared in [each for each in self._running if each not in wanted]:
-            forwarder, consumers = self._running.pop(declared)
-            forwarder.set_recipients([])
+            pusher, consumers = self._running.pop(declared)
+            pusher.set_recipients([])
             for consumer in consumers:
                 consumer.stop()
 
         for declared, recipients in wanted.items():
             try:
-                forwarder, _ = self._running.get(declared) or self._start(declared)
+                pusher, _ = self._running.get(declared) or self._start(declared)
             except ValueError as error:  # This node's broker doesn't allow a topic's name.
                 problems.add((declared.group, str(error)))
             else:
-                forwarder.set_recipients(recipients)
+                pusher.set_recipients(recipients)
 
         observe = self._kernel.runtime.observe
         for group, reason in sorted(problems - self._problems):
@@ -196,14 +196,14 @@ class HttpSubscriptions:
             if any(self._sender.delivers_to(registration) for registration, _ in recipients)
         }
 
-    def _start(self, declared: DurableSubscription) -> tuple[WebhookForwarder, list[GroupConsumer]]:
+    def _start(self, declared: DurableSubscription) -> tuple[WebhookPusher, list[GroupConsumer]]:
         service, _, _ = declared.name.rpartition(".")
-        forwarder = self._sender.forwarder(service)
-        consumers = self._events.build_consumers(declared, forwarder)
+        pusher = self._sender.pusher(service)
+        consumers = self._events.build_consumers(declared, pusher)
         for consumer in consumers:
             self._events.consumer_groups.start(consumer)
-        self._running[declared] = forwarder, consumers
-        return forwarder, consumers
+        self._running[declared] = pusher, consumers
+        return pusher, consumers
 
 
 def _declare(service: str, subscriptions: Sequence[HttpSubscription]) -> DurableSubscription:

@@ -53,7 +53,7 @@ def sign(secret: str, id: str, timestamp: int, body: bytes) -> dict[str, str]:
 
 
 class WebhookSender:
-    """What a node's forwarders share.
+    """What a node's pushers share.
 
     Args:
         authorize: Returns a recipient's owner, or raises `UnauthorizedError`.
@@ -72,10 +72,10 @@ class WebhookSender:
         self._node_limit = trio.Semaphore(limits.WEBHOOKS_PER_NODE)
         self._service_limits: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
 
-    def forwarder(self, service: str) -> WebhookForwarder:
+    def pusher(self, service: str) -> WebhookPusher:
         # A slow service must not take all of the node's capacity, however many groups it has.
         own_limit = self._service_limits.setdefault(service, trio.Semaphore(limits.EVENTS_RUNNING))
-        return WebhookForwarder(self, service, (own_limit, self._node_limit))
+        return WebhookPusher(self, service, (own_limit, self._node_limit))
 
     def delivers_to(self, registration: Registration) -> bool:
         """Return whether an instance is healthy, and this node is one that sends it events."""
@@ -86,8 +86,8 @@ class WebhookSender:
         return self.kernel.log.is_local
 
 
-class WebhookForwarder:
-    """The `EventForwarder` of one consumer group."""
+class WebhookPusher:
+    """The `EventPusher` of one consumer group."""
 
     timeout = limits.WEBHOOK_TIMEOUT_MAX + 2 * CAPACITY_WAIT  # A request times out before this.
     value_type: Any = Any
@@ -118,7 +118,7 @@ class WebhookForwarder:
             if self._sender.delivers_to(registration):
                 usable[registration.node] = recipient
 
-    async def forward(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> bool:
+    async def push(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> bool:
         try:
             async with AsyncExitStack() as held:
                 with self._clock.timeout(CAPACITY_WAIT) as waiting:

@@ -1,7 +1,7 @@
 """Decides which queued task starts next, and assigns it to the worker that `_placement.py` chooses.
 
 Quick tasks may also be assigned ahead, to a worker that is still busy, so that it needn't wait
-for a commit between two of them (`_slots.py`).
+for a commit between two of them (`_permits.py`).
 """
 
 from collections import Counter
@@ -140,7 +140,7 @@ class Assigner:
         None would become free as long as we kept assigning tasks ahead. A function needs one if it
         has queued tasks that its limits allow to start, and isn't being assigned ahead here itself.
         """
-        functions = self._workers.state.workers[session].registration.functions
+        functions = self._workers.state.workers[session].spec.functions
         self._entry.work += len(functions)
         return any(
             each.uses_process
@@ -206,7 +206,7 @@ class Assigner:
         task.state = "running"
         task.fence = self._entry.next_serial()
         task.attempts += 1
-        task.worker = self._workers.state.workers[session].registration.node_name
+        task.worker = self._workers.state.workers[session].spec.node_name
         task.started = self._entry.wall_time
         task.progress = None
         task.progress_message = ""

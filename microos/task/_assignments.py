@@ -122,7 +122,7 @@ class AssignmentFeed:
         if worker is None:
             return WorkerNews(is_registered=False)
 
-        processes = self._state_machine.workers.process_capacity(worker.registration)
+        processes = self._state_machine.workers.process_capacity(worker.spec)
         news = WorkerNews(is_registered=True, position=self._applied(), processes=processes)
         task_bytes = 0
         for fence, attempt in worker.attempts.items():

@@ -105,7 +105,7 @@ class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def may_be_assigned_ahead(self) -> bool:
-        """Whether a task may wait on a worker (`_slots.py`).
+        """Whether a task may wait on a worker (`_permits.py`).
 
         It would hold part of a cluster-wide limit meanwhile, and counts as interrupted if that
         worker dies, which a task with `at_most_once` can't afford.
@@ -118,7 +118,7 @@ class RegisterWorker(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Offer capacity for as long as the command's session lasts, or renew that offer."""
 
     generation: Number
-    """Increases with each registration, so that a delayed command can't undo a later one."""
+    """Increases whenever the worker registers, so that a delayed command can't undo a later one."""
     reserved: _Label
     """Unused. It keeps the later fields at their positions in stored data."""
     node_name: _Label

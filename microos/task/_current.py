@@ -211,8 +211,8 @@ class CurrentTask(Handle):
             ValueError, LimitError, LeaseLostError: As for `step`, with at most 100 compensations.
         """
         call = FunctionCall(task, arguments, keywords)
-        registration: Coroutine[Any, Any, None] = self._running.steps().on_failure(name, call)
-        return registration
+        coroutine: Coroutine[Any, Any, None] = self._running.steps().on_failure(name, call)
+        return coroutine
 
     @any_thread
     def idempotency_key(self, step: str | None = None) -> str:

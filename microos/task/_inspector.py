@@ -296,7 +296,7 @@ class TaskInspector:
         table = self._state_machine.workers
         examples: dict[tuple[str, tuple[str, ...]], str] = {}
         for name, sessions in sorted(table.offers.items()):
-            nodes = tuple([table.state.workers[each].registration.node_name for each in sessions])
+            nodes = tuple([table.state.workers[each].spec.node_name for each in sessions])
             examples.setdefault((service_of(name), nodes), name)
         workers = {name: nodes for (_, nodes), name in examples.items()}
         return workers | self._workers_of_last_resort()
@@ -304,7 +304,7 @@ class TaskInspector:
     def _unfit_workers(self, name: str) -> dict[str, int]:
         table = self._state_machine.workers
         return {
-            table.state.workers[session].registration.node_name: offer.standing.rank
+            table.state.workers[session].spec.node_name: offer.standing.rank
             for session, offer in table.offers[name].items()
             if 0 < offer.standing.rank < STARTING
         }
@@ -322,7 +322,7 @@ class TaskInspector:
                 if each.standing.rank  # A fit worker has rank 0.
             ]
             if is_recent and unfit and len(found) < NAMES_MAX:
-                found[name] = tuple(sorted(each.registration.node_name for each in unfit))
+                found[name] = tuple(sorted(each.spec.node_name for each in unfit))
         return found
 
     def _failing_workers(self) -> dict[str, tuple[str, ...]]:

@@ -63,7 +63,7 @@ class AttemptOutcomes:
         for fence, attempt in list(worker.attempts.items()):
             # A task can only have killed the worker if it ran in the worker's own process.
             is_innocent = worker.is_paused or attempt.function.uses_process
-            problem = f"the worker {worker.registration.node_name} exited or lost its lease"
+            problem = f"the worker {worker.spec.node_name} exited or lost its lease"
             presumed = AttemptOutcome("interrupted" if is_innocent else "crashed", problem)
             self._end_attempt(fence, outcome or presumed, is_worker_lost=True)
         self._workers.remove(session, self._entry.uptime)

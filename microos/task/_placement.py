@@ -125,8 +125,8 @@ class Placement:
         is_split = any(
             each.standing.group != function.standing.group for each in candidates.values()
         )
-        has_history = task.attempts or task.routing.declines.fingerprints
-        if is_split or has_history or self._rests(session) or session in self._failing(candidates):
+        was_tried = task.attempts or task.routing.declines.fingerprints
+        if is_split or was_tried or self._rests(session) or session in self._failing(candidates):
             return False
         self._turn.assignments += 1
         return True
@@ -142,7 +142,7 @@ class Placement:
         is_worse = record is not None and record.is_worse
         # A task that has failed everywhere returns to where it failed longest ago.
         recency = routing.failed_on.index(session) if session in routing.failed_on else -1
-        is_remote = routing.region not in ("", worker.registration.region)
+        is_remote = routing.region not in ("", worker.spec.region)
         return (
             (is_failing or is_worse) and skips_turn,  # One that fails more goes last.
             recency,
@@ -235,7 +235,7 @@ class Placement:
         for session in sorted(self._failing(self._eligible())):
             worker = self._workers.state.workers[session]
             if self._now < worker.track_records[self._name].next_trial + FAILING_WINDOW:
-                names.append(worker.registration.node_name)
+                names.append(worker.spec.node_name)
         return tuple(names)
 
     def _is_worse(self, session: int) -> bool:

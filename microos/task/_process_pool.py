@@ -3,12 +3,12 @@
     started on demand ─▶ busy ◀─▶ idle ─▶ retired: too old, too large, or idle for too long
                            └─▶ interrupted, then killed: at the timeout, or by `stop`
 
-The worker limits how many attempts run at once (`_slots.py`), so the pool doesn't need a size of
+The worker limits how many attempts run at once (`_permits.py`), so the pool doesn't need a size of
 its own. `_launcher.py` creates the children, whose program is `_hosting/task_process.py`. Each has
 a keeper (`_keeper.py`), which kills it with all of its descendants, also if the parent dies.
 
 A task may hold locks through its child's own node. The parent frees them when the child dies, and
-lists them in its registration in case both die. The child keeps that registration locked, so that
+lists them in its record in case both die. The child keeps that process record locked, so that
 no sibling worker frees its task or its locks while it is still dying (`_hosting/workers/`).
 
 The pools of the standard library, loky and pebble don't fit: they either can't kill a single task,
@@ -364,8 +364,8 @@ class _Child:
             for end in (channel, lifeline):
                 close_in_children(end, socket.socket.close)
             descriptors = [child_channel.fileno(), child_lifeline.fileno()]
-            if self._workers and (registration := self._workers.lock_descriptor()) is not None:
-                descriptors.append(registration)
+            if self._workers and (record := self._workers.lock_descriptor()) is not None:
+                descriptors.append(record)
             with child_channel, child_lifeline, self._launch_scope:
                 self.failure = await launcher.launch(descriptors)
             if self.failure is not None or self._launch_scope.cancelled_caught:
@@ -435,7 +435,7 @@ class _Child:
                     with suppress(OSError):  # The child's locks would still expire.
                         await self._workers.add_boots(boots)
                 # Only now may a task use the node. Any earlier, it could take locks that this
-                # worker's registration doesn't list.
+                # worker's record doesn't list.
                 await self._send(ChildRegistered(_seeds_for_child(self._kernel)))
             case ChildTelemetry(spans, durations):
                 telemetry = self._kernel.telemetry

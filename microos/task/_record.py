@@ -291,7 +291,7 @@ class TaskDetails:
     steps: list[TaskStep]
     """The steps that have finished, oldest first, without a rejection that has ended the task."""
     compensations: list[TaskCompensation]
-    """The compensations in the order of their registration. They run in reverse."""
+    """The compensations in the order in which they were registered. They run in reverse."""
 
 
 StoredAttempt = tuple[int, str, float, float, str, str]
@@ -438,7 +438,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     # Sagas (`_sagas.py`).
     steps: tuple[StoredStep, ...] = ()
     compensations: tuple[StoredCompensation, ...] = ()
-    """In the order of their registration."""
+    """In the order in which they were registered."""
     compensates: CompensatedTask | None = None
     """If this task is a compensation, the task that has registered it."""
     next_compensation: str = ""

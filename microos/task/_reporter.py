@@ -38,10 +38,10 @@ RETRY_DELAY = 1.0
 
 class OutcomeReport(NamedTuple):
     operation: FinishAttempt
-    history: int
-    """The `StateMachineRegistry.history` in which the attempt was assigned."""
+    timeline: int
+    """The `StateMachineRegistry.timeline` in which the attempt was assigned."""
     on_done: Callable[[], None]
-    """Called once the outcome has been committed, or its history has been replaced."""
+    """Called once the outcome has been committed, or its timeline has been replaced."""
 
 
 class OutcomeReporter:
@@ -112,12 +112,12 @@ class OutcomeReporter:
 
     async def _try_commit(self, reports: list[OutcomeReport]) -> bool:
         """Commit reports as one command, or return False if it is rejected."""
-        # In a new history, the fencing number may belong to an unrelated attempt.
-        history = self._state_machines.history
-        operations = [each.operation for each in reports if each.history == history]
+        # In a new timeline, the fencing number may belong to an unrelated attempt.
+        timeline = self._state_machines.timeline
+        operations = [each.operation for each in reports if each.timeline == timeline]
         if operations:
             try:
-                with self._state_machines.until_history_replaced():
+                with self._state_machines.until_timeline_replaced():
                     await self._commit(operations)
             except MicroosError as error:
                 self._on_rejected(error)

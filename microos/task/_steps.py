@@ -111,9 +111,9 @@ class AttemptSteps:
     def on_failure(self, name: str, call: FunctionCall) -> Any:
         _check_name(name)
         reject_coroutine(call.function, "on_failure")
-        registration = self._register(name, call)
-        self._unawaited[name] = weakref.ref(registration)
-        return _for_caller(registration)
+        coroutine = self._register(name, call)
+        self._unawaited[name] = weakref.ref(coroutine)
+        return _for_caller(coroutine)
 
     def require_complete(self) -> None:
         """Keep a task whose function has returned from succeeding without one of its steps."""
@@ -255,7 +255,7 @@ class AttemptSteps:
                 del self._running[name]
 
     def _span(self, name: str) -> RecordedSpan:
-        """Start the span of a step, or of the registration of a compensation."""
+        """Start the span of a step, or of registering a compensation."""
         recorder = self._store.kernel.telemetry.recorder
         if current_span() is not None:
             return recorder.span("step", name)
@@ -352,10 +352,10 @@ class AttemptSteps:
 
     def _require_compensations_awaited(self) -> None:
         """Raise if an `on_failure` wasn't awaited, so that no step runs that can't be undone."""
-        for name, registration in self._unawaited.copy().items():
+        for name, coroutine in self._unawaited.copy().items():
             # A dead weak reference means that the coroutine was dropped without starting, unless
             # another thread has run it since the copy.
-            if registration() is None and name in self._unawaited:
+            if coroutine() is None and name in self._unawaited:
                 raise RuntimeError(
                     f"compensation {name!r} of {self._assignment.name} was never registered; "
                     "add the missing `await` before `on_failure`"

@@ -3,7 +3,7 @@
     register ─▶ poll ─▶ start the attempts ─▶ report the outcomes, which frees their capacity
                   └──── pause: the node is stopping, or its event loop is blocked
 
-The registration is tied to a session, like a lock. If that session is lost, the tasks may already
+A worker is registered under a session, like a lock. If that session is lost, the tasks may already
 have been assigned elsewhere, so the worker stops its attempts and registers again. Unlike a lock's
 session, this one outlasts a suspension of the process, provided that the leader hasn't ended it.
 
@@ -49,9 +49,9 @@ from microos.task._commands import (
     UpdateAttempt,
 )
 from microos.task._function import BoundTask
+from microos.task._permits import QUICK, PermitRequest, ProcessPermits
 from microos.task._record import service_of
 from microos.task._reporter import OutcomeReport, OutcomeReporter
-from microos.task._slots import QUICK, ProcessSlots, SlotRequest
 from microos.task._store import TaskStore
 from microos.task._timer import RepeatedWarnings
 
@@ -82,7 +82,7 @@ class ChildProcesses(Protocol):
     ) -> Attempt: ...
 
 
-class _Registration:
+class _SessionState:
     """The worker's state under one session."""
 
     def __init__(self, session: NodeSession) -> None:
@@ -123,14 +123,14 @@ class TaskWorker:
         self._functions = {function.endpoint.name: function for function in functions}
         self._children = children
         """The pool of child processes, or None if no function needs one."""
-        self._slots = ProcessSlots(self._clock)
-        self._leases.stopping.on_reached(self._slots.hand_back_all)
+        self._permits = ProcessPermits(self._clock)
+        self._leases.stopping.on_reached(self._permits.hand_back_all)
         self._generation = 0
-        """Numbers the registrations, so that a late command about an earlier one is ignored."""
+        """Numbers the worker's specs, so that a late command about an earlier one is ignored."""
         self._last_rejection = ""
         """The message of the rejection that was logged last, so that it isn't logged again."""
         self._uncommitted_count = 0
-        """The number of attempts whose outcomes haven't been committed, under any registration."""
+        """The number of attempts whose outcomes haven't been committed, under any session."""
         self._all_committed = trio.lowlevel.ParkingLot()
         """Where `_wait_reported` waits for `_uncommitted_count` to reach zero."""
         self._reporter = OutcomeReporter(kernel, self._commit, self._report_problem)
@@ -191,18 +191,18 @@ class TaskWorker:
     async def _stay_registered(self, jobs: TaskPool) -> None:
         """Work under one session after another, until the node stops."""
         stopping = self._leases.stopping
-        registration: _Registration | None = None
+        state: _SessionState | None = None
         while not stopping.is_reached:
             try:
                 with stopping.cancels() as scope:
                     session = await self._open_session()
                 if scope.cancel_called:
                     continue
-                # A registration lasts as long as its session, even across errors. A new one would
+                # The state lasts as long as its session, even across errors. A new one would
                 # forget which attempts have been accepted, and accept them a second time.
-                if registration is None or registration.session is not session:
-                    registration = _Registration(session)
-                await self._work(registration, jobs)
+                if state is None or state.session is not session:
+                    state = _SessionState(session)
+                await self._work(state, jobs)
             except MicroosError as error:
                 self._report_problem(error)
                 with stopping.cancels():
@@ -214,40 +214,40 @@ class TaskWorker:
         ttl = self._kernel.settings.sync.ttl
         return await self._kernel.log.session(ttl, timeout=TIMEOUT, kind="outlasts_suspension")
 
-    async def _work(self, registration: _Registration, jobs: TaskPool) -> None:
+    async def _work(self, state: _SessionState, jobs: TaskPool) -> None:
         """Take tasks until the session is lost, or the node is stopping and has none left."""
         with trio.CancelScope() as scope:
-            unregister = registration.session.on_lost(scope.cancel)
+            unregister = state.session.on_lost(scope.cancel)
             try:
                 with self._leases.stopping.cancels():
-                    await self._register(registration)
+                    await self._register(state)
                     self.has_registered.set()
-                    while await self._take_news(registration, jobs):
+                    while await self._take_news(state, jobs):
                         pass
                 if self._leases.stopping.is_reached:
-                    await self._drain(registration, jobs)
+                    await self._drain(state, jobs)
             finally:
                 unregister()
-                self._retire(registration)
+                self._retire(state)
 
-    def _retire(self, registration: _Registration) -> None:
-        """Give up whatever is left of a registration."""
+    def _retire(self, state: _SessionState) -> None:
+        """Give up whatever is left of a session's work."""
         if self._leases.stopping.is_reached:
-            registration.stop_all(f"the worker {self._kernel.name} was stopped")
+            state.stop_all(f"the worker {self._kernel.name} was stopped")
         else:
-            registration.stop_all(f"the worker {self._kernel.name} lost its lease", has_lease=False)
-        if not registration.is_paused:
+            state.stop_all(f"the worker {self._kernel.name} lost its lease", has_lease=False)
+        if not state.is_paused:
             # A new leader restarts the TTL of every session, so the cluster may well consider this
             # one alive, and keep assigning tasks to it.
-            request = PauseWorker(self._generation, registration.accepted)
-            session = registration.session
+            request = PauseWorker(self._generation, state.accepted)
+            session = state.session
             pause = partial(self._store.submit, [request], TIMEOUT, session)
             self._kernel.tasks.spawn(partial(self._kernel.log.give_back, session, pause))
 
-    async def _register(self, registration: _Registration) -> None:
+    async def _register(self, state: _SessionState) -> None:
         self._generation += 1
-        registration.is_paused = False
-        registration.position = 0
+        state.is_paused = False
+        state.position = 0
         self._is_standing_outdated = False
         functions = [
             function.spec(standing)
@@ -264,58 +264,58 @@ class TaskWorker:
             processes=self._kernel.settings.task.processes,
             region=self._store.region,
         )
-        await self._commit([request], registration.session)
+        await self._commit([request], state.session)
 
-    async def _pause(self, registration: _Registration) -> None:
-        registration.position = 0
-        request = PauseWorker(self._generation, registration.accepted)
-        await self._commit([request], registration.session)
-        registration.is_paused = True
+    async def _pause(self, state: _SessionState) -> None:
+        state.position = 0
+        request = PauseWorker(self._generation, state.accepted)
+        await self._commit([request], state.session)
+        state.is_paused = True
 
-    async def _take_news(self, registration: _Registration, jobs: TaskPool) -> bool:
+    async def _take_news(self, state: _SessionState, jobs: TaskPool) -> bool:
         """Poll once and act on the response. Return whether the worker is still registered."""
         while self._is_standing_outdated:
-            await self._register(registration)
+            await self._register(state)
         with trio.CancelScope() as self._news_wait:
-            news = await self._poll(registration, jobs)
+            news = await self._poll(state, jobs)
         if self._news_wait.cancelled_caught:
             return True
         needs_loop = any(self._functions[each.name].endpoint.is_async for each in news.assigned)
         if needs_loop and not await self._is_loop_responsive():
             # These tasks haven't been accepted yet, so pausing lets other workers have them.
-            await self._pause(registration)
+            await self._pause(state)
             await self._kernel.runtime.loop.wait_responsive()
-            await self._register(registration)
+            await self._register(state)
             return True
-        self._slots.resize(news.processes)
+        self._permits.resize(news.processes)
         for assignment in news.assigned:
-            registration.accepted = assignment.fence
-            self._start(registration, assignment, jobs)
+            state.accepted = assignment.fence
+            self._start(state, assignment, jobs)
         return news.is_registered
 
-    async def _drain(self, registration: _Registration, jobs: TaskPool) -> None:
+    async def _drain(self, state: _SessionState, jobs: TaskPool) -> None:
         """Hand back the tasks that haven't started, and keep listening for cancellations."""
-        await self._pause(registration)
-        while registration.attempts:
-            with trio.CancelScope() as registration.poll:
-                if not (await self._poll(registration, jobs)).is_registered:
+        await self._pause(state)
+        while state.attempts:
+            with trio.CancelScope() as state.poll:
+                if not (await self._poll(state, jobs)).is_registered:
                     return
 
-    async def _poll(self, registration: _Registration, jobs: TaskPool) -> WorkerNews:
+    async def _poll(self, state: _SessionState, jobs: TaskPool) -> WorkerNews:
         request = PollAssignments(
-            session=registration.session.id,
-            accepted=registration.accepted,
-            stopping=frozenset(registration.cancelled_fences),
-            position=registration.position,
+            session=state.session.id,
+            accepted=state.accepted,
+            stopping=frozenset(state.cancelled_fences),
+            position=state.position,
         )
         news = await self._feed.poll(request)
-        registration.position = news.position
+        state.position = news.position
         for assignment in news.cancelled:
-            registration.cancelled_fences.add(assignment.fence)
-            if assignment.fence in registration.attempts:
-                registration.attempts[assignment.fence].stop("the task was cancelled")
+            state.cancelled_fences.add(assignment.fence)
+            if assignment.fence in state.attempts:
+                state.attempts[assignment.fence].stop("the task was cancelled")
             else:  # It was cancelled before it arrived here, but its capacity must still be freed.
-                self._track(registration, assignment, _SkippedAttempt(), jobs)
+                self._track(state, assignment, _SkippedAttempt(), jobs)
         return news
 
     async def _is_loop_responsive(self) -> bool:
@@ -326,48 +326,48 @@ class TaskWorker:
 
     # Attempts.
 
-    def _start(self, registration: _Registration, assignment: Assignment, jobs: TaskPool) -> None:
+    def _start(self, state: _SessionState, assignment: Assignment, jobs: TaskPool) -> None:
         function = self._functions[assignment.name]
         listener = _ProgressReporter(self._store, assignment, self._try_commit)
         attempt: Attempt
-        slot = None
+        permit = None
         if function.uses_process and self._children is not None:
             attempt = self._children.attempt(function, assignment, listener)
-            slot = self._slots.request(assignment)
+            permit = self._permits.request(assignment)
         else:
             attempt = LocalAttempt(AttemptHost.of(self._store), function, assignment, listener)
         if not function.endpoint.options.at_most_once:
             self._repeatable[attempt] = None
-        self._track(registration, assignment, attempt, jobs, slot)
+        self._track(state, assignment, attempt, jobs, permit)
 
     def _track(
         self,
-        registration: _Registration,
+        state: _SessionState,
         assignment: Assignment,
         attempt: Attempt,
         jobs: TaskPool,
-        slot: SlotRequest | None = None,
+        permit: PermitRequest | None = None,
     ) -> None:
-        registration.attempts[assignment.fence] = attempt
-        self._leases.hold(attempt, f"task {assignment.name}", registration.session)
+        state.attempts[assignment.fence] = attempt
+        self._leases.hold(attempt, f"task {assignment.name}", state.session)
         self._uncommitted_count += 1
-        jobs.start(self._run_attempt, registration, assignment, attempt, slot)
+        jobs.start(self._run_attempt, state, assignment, attempt, permit)
 
     async def _run_attempt(
         self,
         _: trio.CancelScope,  # `TaskPool` passes this, but attempts end through `stop`.
-        registration: _Registration,
+        state: _SessionState,
         assignment: Assignment,
         attempt: Attempt,
-        slot: SlotRequest | None,
+        permit: PermitRequest | None,
     ) -> None:
         """Run an attempt, log its failure if it fails, and hand its outcome to the reporter."""
         try:
-            may_start = slot is None or await self._slots.wait(slot)
+            may_start = permit is None or await self._permits.wait(permit)
             started_at = self._clock.now()
             # A process that resumes after a long pause can get here before it has heard from the
             # leader. By then, the task may be running on another worker.
-            if not may_start or not registration.session.is_certain:
+            if not may_start or not state.session.is_certain:
                 end = AttemptEnd(AttemptOutcome("unstarted"))
             elif assignment.expires is not None and self._clock.wall() >= assignment.expires:
                 end = AttemptEnd(AttemptOutcome("expired"))
@@ -375,13 +375,13 @@ class TaskWorker:
                 end = await attempt.run()
             is_quick = end.outcome.kind == "succeeded" and self._clock.now() < started_at + QUICK
         finally:
-            if slot is not None and slot.has_slot:
-                self._slots.release()
+            if permit is not None and permit.has_permit:
+                self._permits.release()
             self._repeatable.pop(attempt, None)
             self._leases.drop(attempt)  # `_track` has held this, to make a shutdown wait for us.
 
         # Whatever a cancelled task raises on its way out is not worth reporting.
-        was_cancelled = assignment.fence in registration.cancelled_fences
+        was_cancelled = assignment.fence in state.cancelled_fences
         if end.is_error and not was_cancelled:
             # We report to Sentry even for an attempt in a child process. The child may have died,
             # or Sentry may be initialized only in this process.
@@ -400,23 +400,23 @@ class TaskWorker:
         end.discard_exception()
         end = end._replace(exception=None)  # Its traceback may lead back to this frame.
 
-        # The attempt stays in the registration until its outcome has been committed.
+        # The attempt stays in `attempts` until its outcome has been committed.
         outcome = self._outcome_of(assignment, end)
-        asks_ahead = is_quick and slot is not None
+        asks_ahead = is_quick and permit is not None
         report = OutcomeReport(
             operation=FinishAttempt(
                 assignment.id, assignment.name, assignment.fence, outcome, asks_ahead
             ),
-            history=registration.session.history,
-            on_done=partial(self._forget, registration, assignment.fence),
+            timeline=state.session.timeline,
+            on_done=partial(self._forget, state, assignment.fence),
         )
         self._reporter.add(report)
 
-    def _forget(self, registration: _Registration, fence: int) -> None:
-        del registration.attempts[fence]
-        registration.cancelled_fences.discard(fence)
-        if not registration.attempts:
-            registration.poll.cancel()
+    def _forget(self, state: _SessionState, fence: int) -> None:
+        del state.attempts[fence]
+        state.cancelled_fences.discard(fence)
+        if not state.attempts:
+            state.poll.cancel()
         self._uncommitted_count -= 1
         if not self._uncommitted_count:
             self._all_committed.unpark_all()

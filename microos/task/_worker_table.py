@@ -67,7 +67,7 @@ class TrackRecord(msgspec.Struct, array_like=True, gc=False):
 
 
 class WorkerRecord(msgspec.Struct, array_like=True):
-    registration: RegisterWorker
+    spec: RegisterWorker
     is_paused: bool = False
     is_suspected: bool = False
     attempts: dict[int, AssignedAttempt] = {}
@@ -145,7 +145,7 @@ class WorkerTable:
         self._count_pool(worker, 1)
         indexes = [self.declarations] if worker.is_paused else [self.declarations, self.offers]
         for index in indexes:
-            for name, function in _by_name(worker.registration).items():
+            for name, function in _by_name(worker.spec).items():
                 by_session = index.get(name, {}) | {session: function}
                 index[name] = dict(sorted(by_session.items()))
 
@@ -154,38 +154,38 @@ class WorkerTable:
         self._count_pool(worker, -1)
         indexes = [self.declarations] if worker.is_paused else [self.declarations, self.offers]
         for index in indexes:
-            for name in _by_name(worker.registration):
+            for name in _by_name(worker.spec):
                 del index[name][session]
                 if not index[name]:
                     del index[name]
         self.state.stalled.clear()
 
     def _count_pool(self, worker: WorkerRecord, change: int) -> None:
-        registration = worker.registration
-        if not worker.is_paused and any(each.uses_process for each in registration.functions):
-            add_to(self._pools_on_host, registration.host, change)
+        spec = worker.spec
+        if not worker.is_paused and any(each.uses_process for each in spec.functions):
+            add_to(self._pools_on_host, spec.host, change)
 
-    def process_capacity(self, registration: RegisterWorker) -> int:
+    def process_capacity(self, spec: RegisterWorker) -> int:
         """Return `task.processes` if a worker has set it, and otherwise its share of the CPUs."""
-        share = ceil(registration.cpus / max(1, self._pools_on_host[registration.host]))
-        return registration.processes or share
+        share = ceil(spec.cpus / max(1, self._pools_on_host[spec.host]))
+        return spec.processes or share
 
     # Workers.
 
-    def register(self, session: int, registration: RegisterWorker, now: float) -> None:
+    def register(self, session: int, spec: RegisterWorker, now: float) -> None:
         worker = self.state.workers.get(session)
         if worker is None:
-            self.state.workers[session] = WorkerRecord(registration)
+            self.state.workers[session] = WorkerRecord(spec)
             self._index(session)
-        elif registration.generation > worker.registration.generation:
+        elif spec.generation > worker.spec.generation:
             self._unindex(session)
-            worker.registration = registration
+            worker.spec = spec
             worker.is_paused = False
             self._index(session)
-            names = {function.name for function in registration.functions}
+            names = {function.name for function in spec.functions}
             for name in sorted(worker.track_records.keys() - names):
                 del worker.track_records[name]
-        for function in self.state.workers[session].registration.functions:
+        for function in self.state.workers[session].spec.functions:
             turn = self.state.turns.setdefault(function.name, FunctionTurn())
             if function.rate is not None:
                 # If a deployment has raised the rate, the wait for the old one is cut short.
@@ -196,13 +196,11 @@ class WorkerTable:
     def pause(self, session: int, generation: int) -> bool:
         """Pause a worker, or return False if the request is outdated."""
         worker = self.state.workers.get(session)
-        if worker is None or generation < worker.registration.generation:
+        if worker is None or generation < worker.spec.generation:
             return False
-        if generation > worker.registration.generation:
-            # The pause has overtaken a new standing, whose registration must not undo it.
-            worker.registration = msgspec.structs.replace(
-                worker.registration, generation=generation
-            )
+        if generation > worker.spec.generation:
+            # The pause has overtaken a new standing, whose spec must not undo it.
+            worker.spec = msgspec.structs.replace(worker.spec, generation=generation)
         self._unindex(session)
         worker.is_paused = True
         self._index(session)
@@ -211,7 +209,7 @@ class WorkerTable:
     def remove(self, session: int, now: float) -> None:
         """Remove a worker whose attempts have all been released."""
         self._unindex(session)
-        for function in self.state.workers.pop(session).registration.functions:
+        for function in self.state.workers.pop(session).spec.functions:
             self.state.turns[function.name].note_departure(function.fingerprint, now)
 
     def forget_undeclared(self, now: float) -> None:
@@ -337,7 +335,7 @@ class WorkerTable:
             return False
         worker = self.state.workers[session]
         processes = self._processes_on[session] + resting
-        if function.uses_process and processes >= self.process_capacity(worker.registration):
+        if function.uses_process and processes >= self.process_capacity(worker.spec):
             return False
         return self._running_on[session, function.name] + resting < function.concurrency
 
@@ -349,7 +347,7 @@ class WorkerTable:
         newest = self._newest_declaration(function.name)
         if not (function.may_be_assigned_ahead and newest.may_be_assigned_ahead):
             return False
-        processes = self.process_capacity(self.state.workers[session].registration)
+        processes = self.process_capacity(self.state.workers[session].spec)
         limit = ATTEMPTS_PER_PROCESS * processes
         is_full = self._processes_on[session] >= limit
         if is_full and self.holds_less_urgent(session, function.name, priority, now):
@@ -363,7 +361,7 @@ class WorkerTable:
         would attract the urgent ones for all that time.
         """
         worker = self.state.workers[session]
-        if self._processes_on[session] <= self.process_capacity(worker.registration):
+        if self._processes_on[session] <= self.process_capacity(worker.spec):
             return False  # Each of its tasks has a process, so none is waiting.
         attempts = (each for each in worker.attempts.values() if now < each.may_wait_until)
         return any(each.priority < priority and each.function.name == name for each in attempts)
@@ -418,5 +416,5 @@ class WorkerTable:
         assert vars(WorkerTable(self.state)) == vars(self)
 
 
-def _by_name(registration: RegisterWorker) -> dict[str, FunctionSpec]:
-    return {function.name: function for function in registration.functions}
+def _by_name(spec: RegisterWorker) -> dict[str, FunctionSpec]:
+    return {function.name: function for function in spec.functions}

@@ -177,7 +177,7 @@ class Traces(Handle):
         """Maps the IDs of traces that this node must store to the time at which to store them."""
         self._received: dict[str, list[Span]] = {}
         """Spans received from other nodes, keyed by trace ID."""
-        self._outbox = _TraceOutbox(kernel, self._owners_of)
+        self._span_sender = _SpanSender(kernel, self._owners_of)
         self._is_leaving = False
         """Whether this node is shutting down, and therefore accepts no more traces to store."""
         self._exporters = exporters
@@ -416,7 +416,7 @@ class Traces(Handle):
                 if needs_backfill and self._is_in_ring():
                     await self._backfill_index()
                     needs_backfill = False
-                self._outbox.send()
+                self._span_sender.send()
                 now = self._clock.now()
                 due = [id for id, at in self._due.items() if at <= now]
                 if self._kernel.starvation.is_short and len(due) < limits.TRACES_WAITING // 2:
@@ -441,7 +441,7 @@ class Traces(Handle):
     async def _leave(self) -> None:
         """Hand all traces that aren't stored yet to other replica owners before the node leaves."""
         self._is_leaving = True
-        await self._outbox.hand_over(self._received)
+        await self._span_sender.hand_over(self._received)
 
     def _handle_keep(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
         for id, spans in _decode_keep(body).items():
@@ -529,7 +529,7 @@ class Traces(Handle):
         return b""
 
 
-class _TraceOutbox:
+class _SpanSender:
     """Holds a node's retained spans until the node that will store them has acknowledged them.
 
     Args:

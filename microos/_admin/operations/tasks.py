@@ -262,7 +262,7 @@ class ShownTask(Struct):
     traceback: str
     steps: list[ShownStep]
     compensations: list[ShownCompensation]
-    """In the order of their registration. They run in reverse."""
+    """In the order in which they were registered. They run in reverse."""
 
 
 _show_history = table(

@@ -28,7 +28,7 @@ from microos._hosting.workers.siblings import SiblingRegistry
 from microos._kernel.execution.portal.front_ends import same_loop_adapter
 from microos._kernel.net.local import WORKERS_DIRECTORY
 from microos._kernel.storage.files import wrap_os_errors
-from microos._kernel.workers.registry import WorkerRegistration
+from microos._kernel.workers.registry import ProcessRecord
 from microos._node.internals import features_of
 from microos.errors import ShutdownError
 from microos.log._output import ConsoleSetup, console_setup, uninstall
@@ -58,8 +58,8 @@ def agent_of(
 @dataclass(frozen=True)
 class _Agent:
     directory: Path
-    starter: WorkerRegistration
-    """The registration of the process that starts the agent, before it has opened its node."""
+    starter: ProcessRecord
+    """The record of the process that starts the agent, before it has opened its node."""
     settings: Settings
     role: str
     console: ConsoleSetup

@@ -38,7 +38,7 @@ from microos._hosting.workers.lifetime import CompanionLifetime
 from microos._hosting.workers.siblings import UninheritedFile
 from microos._kernel.kernel import Kernel
 from microos._kernel.net.local import NAME, WORKERS_DIRECTORY, listener_pid
-from microos._kernel.workers.registry import WorkerRegistration, WorkerRegistry
+from microos._kernel.workers.registry import ProcessRecord, WorkerRegistry
 from microos.errors import MicroosError, SettingsError, UnavailableError
 
 BOOTSTRAP = (
@@ -197,7 +197,7 @@ def lock_path(directory: Path, name: str) -> Path:
 
 
 async def kill_if_hung(
-    companion: WorkerRegistration, registry: WorkerRegistry, observe: Callable[[str, object], None]
+    companion: ProcessRecord, registry: WorkerRegistry, observe: Callable[[str, object], None]
 ) -> None:
     """Kill a companion that an earlier server has left behind, unless it shows a sign of life.
 

@@ -1,7 +1,7 @@
 """A worker's side of the task runner, which runs the `def` tasks of workers that come and go.
 
 The worker names the runner that it needs, and starts it whenever it is missing. The two only talk
-through the worker's registration. `_hosting/task_runner.py` is the runner's program.
+through the worker's record. `_hosting/task_runner.py` is the runner's program.
 
 A runner keeps its code, so tasks get new code only when the name changes. A reload of the server
 changes it, and recycling a worker doesn't. Where we can't tell those apart, the files decide.
@@ -34,7 +34,7 @@ from microos._hosting.servers.app_server import AppServer
 from microos._hosting.workers.pacing import ReadPacer
 from microos._hosting.workers.sharing import RETRY_DELAY, START_BACKOFF
 from microos._hosting.workers.siblings import live_processes
-from microos._kernel.workers.registry import WorkerRegistration
+from microos._kernel.workers.registry import ProcessRecord
 from microos._node.features import Features
 from microos.errors import MicroosError
 from microos.log._output import ConsoleSetup, console_setup
@@ -60,7 +60,7 @@ class RunnerSetup:
     """Without their code, so that the runner can say why they wait if it can't load them."""
     directory: Path
     is_temporary: bool
-    starter: WorkerRegistration
+    starter: ProcessRecord
     start_agent: Callable[[], Awaitable[None]] | None
     console: ConsoleSetup | None
     """How to print logs unless the application sets that up, or None if the worker prints none."""
@@ -111,7 +111,7 @@ class RunnerUser:
                 if runner.task_group == own.task_group:
                     nursery.start_soon(kill_if_hung, runner, self._registry, self._plan.observe)
 
-    def _choose_name(self, runners: Sequence[WorkerRegistration]) -> str:
+    def _choose_name(self, runners: Sequence[ProcessRecord]) -> str:
         """Return the name of the runner to use, which workers of the same deployment share."""
         own = self._registry.own
         settings = self._kernel.settings
@@ -153,7 +153,7 @@ class RunnerUser:
         self._changed.set()
 
     async def _publish_changes(self) -> None:
-        """Keep what the runner needs to know about this worker current in our registration."""
+        """Keep what the runner needs to know about this worker current in our record."""
         services = {service_of(each.endpoint.name) for each in self._functions}
         wake = partial(self._kernel.tasks.portal.post, self._wake)
         on_task_module.append(wake)

@@ -7,6 +7,6 @@ memory, and runs everything here but `siblings.py`.
 |---|---|
 | `sharing.py` | Connects the nodes, replaces a missing agent, and cleans up after dead processes. |
 | `lifetime.py` | How long a companion runs, and how a stopping server waits for it. |
-| `pacing.py` | When to read the registrations again. |
-| `siblings.py` | The registrations as locked files, and the directory of workers that have none. |
+| `pacing.py` | When to read the process records again. |
+| `siblings.py` | The records as locked files, and the directory of workers that have none. |
 """

@@ -15,7 +15,7 @@ from math import inf
 from microos._base.telemetry.log_record import log_event
 from microos._hosting.workers.pacing import ReadPacer
 from microos._kernel.kernel import Kernel
-from microos._kernel.workers.registry import WorkerRegistration, WorkerRegistry, agent_starters
+from microos._kernel.workers.registry import ProcessRecord, WorkerRegistry, agent_starters
 from microos.errors import ShutdownError
 from microos.settings._shutdown import grace_period_of
 
@@ -50,7 +50,7 @@ class CompanionLifetime:
         self,
         kernel: Kernel,
         registry: WorkerRegistry,
-        is_user: Callable[[WorkerRegistration], bool] = lambda _: True,
+        is_user: Callable[[ProcessRecord], bool] = lambda _: True,
         take_turn: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self._kernel = kernel
@@ -93,11 +93,11 @@ class CompanionLifetime:
             # None keeps the reads frequent, for when we have no users or have received SIGTERM.
             await self._pacer.pause(others if is_staying else None, POLL_INTERVAL)
 
-    async def _users(self) -> list[WorkerRegistration]:
-        registrations = await self._registry.read()
-        return [each for each in registrations.live if self._is_user(each)]
+    async def _users(self) -> list[ProcessRecord]:
+        records = await self._registry.read()
+        return [each for each in records.live if self._is_user(each)]
 
-    def _track_servers(self, users: Sequence[WorkerRegistration]) -> None:
+    def _track_servers(self, users: Sequence[ProcessRecord]) -> None:
         """Update which servers may start another user, and since when we have had no users.
 
         `_reason_to_stop` counts from `_unused_at`, since when there has been neither a user nor
@@ -124,7 +124,7 @@ class CompanionLifetime:
         else:
             self._deserted_at = inf
 
-    def _shorten_grace_period(self, users: Sequence[WorkerRegistration]) -> None:
+    def _shorten_grace_period(self, users: Sequence[ProcessRecord]) -> None:
         """Count it from the server's stop, because the server only allows for one such period."""
         shutdown = self._kernel.shutdown
         used = max((each.grace_used for each in users), default=0.0)
@@ -132,7 +132,7 @@ class CompanionLifetime:
         if any(each.is_web and each.phase == "dismissing" for each in users):
             shutdown.leases.hurry_tasks(stopped_at=self._clock.now() - used)
 
-    def _reason_to_stop(self, users: Sequence[WorkerRegistration]) -> str:
+    def _reason_to_stop(self, users: Sequence[ProcessRecord]) -> str:
         """Return why this agent or task runner should exit, or an empty string if it must stay."""
         own = self._registry.own
         now = self._clock.now()
@@ -159,7 +159,7 @@ class CompanionLifetime:
             return "terminated"
         return ""
 
-    async def _reason_to_retire(self, users: Sequence[WorkerRegistration]) -> str:
+    async def _reason_to_retire(self, users: Sequence[ProcessRecord]) -> str:
         """Return a reason to exit that isn't urgent, but only once the cluster can spare us."""
         if self._take_turn is None or self._clock.now() < self._next_turn_at:
             return ""
@@ -185,7 +185,7 @@ class CompanionLifetime:
         self._next_turn_at = now + TURN_PAUSE_MAX * self._random.random()
         return ""
 
-    def _has_wrong_inheritance(self, active: Sequence[WorkerRegistration]) -> bool:
+    def _has_wrong_inheritance(self, active: Sequence[ProcessRecord]) -> bool:
         """Return whether this agent has another release, priority or output than its workers."""
         own = self._registry.own
         starters = [each for each in agent_starters(active) if each.role == "worker"]
@@ -197,7 +197,7 @@ class CompanionLifetime:
         return not (is_site_absent and self._registry.is_server_running(own.server))
 
     async def _release_stopping_servers(
-        self, servers: Sequence[str], users: Sequence[WorkerRegistration]
+        self, servers: Sequence[str], users: Sequence[ProcessRecord]
     ) -> None:
         """Tell the servers for whose sake this companion no longer runs not to wait for it."""
         outlives = tuple(each for each in servers if not any(_delays(user, each) for user in users))
@@ -213,7 +213,7 @@ class CompanionLifetime:
             await self._clock.sleep(POLL_INTERVAL)
 
 
-def _is_upgrade(own: WorkerRegistration, users: Sequence[WorkerRegistration]) -> bool:
+def _is_upgrade(own: ProcessRecord, users: Sequence[ProcessRecord]) -> bool:
     """Return whether a new server is taking our server's place, as after gunicorn's SIGUSR2."""
     neighbors = [each for each in users if each.pid_namespace == own.pid_namespace]
     # A dedicated worker beside a site is no such server, and neither is that site.
@@ -221,14 +221,14 @@ def _is_upgrade(own: WorkerRegistration, users: Sequence[WorkerRegistration]) ->
     return own.is_web and any(each.server != own.server for each in sites)
 
 
-def _delays(user: WorkerRegistration, server: str) -> bool:
+def _delays(user: ProcessRecord, server: str) -> bool:
     """Return whether a stopping server is waiting for this user's node to close."""
     # A runner may serve other servers than the one that has started it.
     is_awaited = server not in user.outlives if user.is_companion else user.server == server
     return user.has_node and is_awaited
 
 
-def _stopping_servers(users: Sequence[WorkerRegistration]) -> list[str]:
+def _stopping_servers(users: Sequence[ProcessRecord]) -> list[str]:
     return [each.server for each in users if each.phase in ("dismissing", "aborting")]
 
 
@@ -242,7 +242,7 @@ async def dismiss_companions(
 
     Raises:
         ShutdownError: If a companion didn't hand over its data, or doesn't respond.
-        OSError: If the registrations can't be read or written.
+        OSError: If the process records can't be read or written.
     """
     clock = kernel.runtime.clock
     dismissed = await _awaited_companions(registry)
@@ -268,14 +268,14 @@ async def dismiss_companions(
             )
         await clock.sleep(EXIT_POLL_INTERVAL)
 
-    # A companion leaves its error in its registration. Raise it as our own.
+    # A companion leaves its error in its record. Raise it as our own.
     for each in (await registry.read()).all():
         if each.shutdown_error and any(each.pid == other.pid for other in dismissed):
             message, reason = each.shutdown_error
             raise ShutdownError(message, reason=reason)
 
 
-async def _awaited_companions(registry: WorkerRegistry) -> list[WorkerRegistration]:
+async def _awaited_companions(registry: WorkerRegistry) -> list[ProcessRecord]:
     """Return the companions to wait for, which are none while our server has other workers."""
     server = registry.own.server
     live = (await registry.read()).live

@@ -1,6 +1,6 @@
-"""Decides when to read the registrations again, so that an idle directory is rarely read.
+"""Decides when to read the process records again, so that an idle directory is rarely read.
 
-Nothing signals that a registration has changed, or that its lock has been released. But a process
+Nothing signals that a process record has changed, or that its lock has been released. But a process
 that starts, stops, hangs or dies also shows in gossip, so frequent reads can wait for that.
 
 A suspicion isn't such news. Processes that lack CPU time suspect each other all the time, whereas
@@ -15,18 +15,18 @@ from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import without_suspicions
 from microos._kernel.net.diagnostics import LinkLost
-from microos._kernel.workers.registry import Registrations
+from microos._kernel.workers.registry import ProcessRecords
 from microos.gossip.members import MemberState
 
 SETTLE_TIME = 2.0
-"""Seconds of frequent reads after news, because gossip may be ahead of the registrations."""
+"""Seconds of frequent reads after news, because gossip may be ahead of the process records."""
 
 IDLE_INTERVAL = 5.0
 """The most seconds between reads. Gossip doesn't reveal a deleted directory, for example."""
 
 
 class ReadPacer:
-    """Paces one task that keeps reading the registrations."""
+    """Paces one task that keeps reading the process records."""
 
     def __init__(self, kernel: Kernel, idle_interval: float = IDLE_INTERVAL) -> None:
         self._kernel = kernel
@@ -62,7 +62,7 @@ class ReadPacer:
         self._news_at = self._clock.now()
         self._news.set()
 
-    async def pause(self, seen: Registrations | None, seconds: float, extra: float = 0.0) -> None:
+    async def pause(self, seen: ProcessRecords | None, seconds: float, extra: float = 0.0) -> None:
         """Wait until the next read is due.
 
         Args:
@@ -81,7 +81,7 @@ class ReadPacer:
             await self._news.wait()
         self._news = trio.Event()
 
-    def _is_idle(self, seen: Registrations) -> bool:
+    def _is_idle(self, seen: ProcessRecords) -> bool:
         """Return whether no process is coming or going, and gossip would tell us if one did."""
         if seen.ended or self._clock.now() < self._news_at + SETTLE_TIME:
             return False

@@ -26,8 +26,8 @@ from microos._hosting.workers.lifetime import dismiss_companions
 from microos._hosting.workers.pacing import ReadPacer
 from microos._kernel.kernel import Kernel
 from microos._kernel.workers.registry import (
-    Registrations,
-    WorkerRegistration,
+    ProcessRecord,
+    ProcessRecords,
     WorkerRegistry,
     agent_starters,
 )
@@ -37,7 +37,7 @@ from microos.settings import Settings
 from microos.settings._settings import client_settings, without_first_port
 
 POLL_INTERVAL = 0.05
-"""Seconds between reads of the registrations while a process waits for the member to start."""
+"""Seconds between reads of the process records while a process waits for the member to start."""
 
 REFRESH_INTERVAL = 0.2
 """The minimum number of seconds between the other reads."""
@@ -76,7 +76,7 @@ def as_client_of(member: Address | None, settings: Settings) -> Settings:
     )
 
 
-def may_start_agent(own: WorkerRegistration, others: Registrations) -> bool:
+def may_start_agent(own: ProcessRecord, others: ProcessRecords) -> bool:
     """Return whether the directory lacks a member, and it is up to this process to start one."""
     return others.member is None and own in agent_starters([own, *others.live])
 
@@ -151,7 +151,7 @@ class DirectorySharing:
         ]
 
     async def _follow_others(self) -> None:
-        """Keep reading the other processes' registrations, and react as our role requires."""
+        """Keep reading the other processes' records, and react as our role requires."""
         pacer = ReadPacer(self._kernel)
         while self._registry.own.has_node:
             try:
@@ -178,7 +178,7 @@ class DirectorySharing:
                 is_routine = 0 < timeout < inf
                 await pacer.pause(others if is_routine else None, REFRESH_INTERVAL, timeout)
 
-    def _report_hung_companions(self, live: Sequence[WorkerRegistration]) -> None:
+    def _report_hung_companions(self, live: Sequence[ProcessRecord]) -> None:
         """Warn of companions that run but are silent in gossip. Only a new server kills them."""
         now = self._clock.now()
         members = self._kernel.members.all()
@@ -200,7 +200,7 @@ class DirectorySharing:
                     advice="it isn't responding; resume it, kill it, or restart the server",
                 )
 
-    def _use_as_seeds(self, processes: Sequence[WorkerRegistration]) -> None:
+    def _use_as_seeds(self, processes: Sequence[ProcessRecord]) -> None:
         seeds = [each.address for each in processes if each.address and each.has_node]
         added = [address for address in seeds if address not in self._seeds]
         removed = [address for address in self._seeds if address not in seeds]
@@ -209,7 +209,7 @@ class DirectorySharing:
 
     # A client's part.
 
-    async def _follow_member(self, others: Registrations) -> float:
+    async def _follow_member(self, others: ProcessRecords) -> float:
         """Join the member or replace it, and return the seconds until the next look.
 
         Requests keep waiting for a quorum while `restarts_voter` is set. This node isn't ready
@@ -268,7 +268,7 @@ class DirectorySharing:
         with suppress(OSError):  # The file has its block already, so only a broken disk fails.
             await self._registry.update(has_data=True)
 
-    async def _follow_clients(self, others: Registrations) -> float:
+    async def _follow_clients(self, others: ProcessRecords) -> float:
         """Reach out to the clients, and return the seconds until the next look."""
         self._use_as_seeds(others.live)
         self._announce_replacement(others.live)
@@ -277,7 +277,7 @@ class DirectorySharing:
         await self._clean_up(self._kernel, others.ended)
         return EXIT_POLL_INTERVAL  # Nothing signals that a file lock has been released.
 
-    def _announce_replacement(self, clients: Sequence[WorkerRegistration]) -> None:
+    def _announce_replacement(self, clients: Sequence[ProcessRecord]) -> None:
         """Record whether another process would take over this member's data directory.
 
         Our shutdown reads `has_successor` to decide whether it is permanent. The other members read
@@ -297,17 +297,15 @@ class DirectorySharing:
         is_needed = any(each.has_node for each in clients)
         self._kernel.members.adverts.set_replaceable(is_needed and not shutdown.is_leaving)
 
-    async def _clean_up(
-        self, member: Kernel, ended: Mapping[Path, WorkerRegistration | None]
-    ) -> None:
-        """Close exited workers' sessions, and remove the registrations that need nothing more.
+    async def _clean_up(self, member: Kernel, ended: Mapping[Path, ProcessRecord | None]) -> None:
+        """Close exited workers' sessions, and remove the process records that need nothing more.
 
         Args:
-            ended: The exited workers' registrations by path. An unreadable one is None.
+            ended: The exited workers' records by path. An unreadable one is None.
         """
         unclosed_boots = await _close_sessions(member, ended.values())
 
-        # A registration is the only record of what remains to be done, so it is removed last.
+        # Only its record says what remains to be done for a worker, so it is removed last.
         for path, sibling in ended.items():
             if sibling is not None:
                 is_other_node = sibling.node_id not in ("", member.node_id)
@@ -318,7 +316,7 @@ class DirectorySharing:
                 self._report_if_crashed(sibling)
             await self._registry.remove(path)
 
-    def _report_if_crashed(self, ended: WorkerRegistration) -> None:
+    def _report_if_crashed(self, ended: ProcessRecord) -> None:
         """Warn if a process that has exited was a companion, and never closed its node."""
         if not (ended.is_companion and ended.has_node):
             return
@@ -366,9 +364,7 @@ class DirectorySharing:
             pass  # The companions stop by themselves once the server has exited.
 
 
-async def _close_sessions(
-    member: Kernel, ended: Iterable[WorkerRegistration | None]
-) -> set[BootId]:
+async def _close_sessions(member: Kernel, ended: Iterable[ProcessRecord | None]) -> set[BootId]:
     """Close exited workers' sessions, and return the boot IDs for which that has failed."""
     unclosed_boots: set[BootId] = set()
     for sibling in ended:

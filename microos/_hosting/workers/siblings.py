@@ -2,16 +2,16 @@
 
     DIRECTORY/lock                 held by the process that runs the directory's member
     DIRECTORY/served               exists once a process with services has used the directory
-    DIRECTORY/workers/             locked briefly to add or remove a registration
-    DIRECTORY/workers/PID-RANDOM   a process's `WorkerRegistration`, locked while its node is open
-    DIRECTORY/workers/spare-N      a blank file, which keeps room for a future registration
+    DIRECTORY/workers/             locked briefly to add or remove a process record
+    DIRECTORY/workers/PID-RANDOM   a process's `ProcessRecord`, locked while its node is open
+    DIRECTORY/workers/spare-N      a blank file, which keeps room for a future process record
     DIRECTORY/workers/NAME.lock    held by a companion (`_hosting/companions/companion.py`)
 
 The directory is `data_dir`. If that setting is absent, a server's workers share a temporary
 directory under the user's private runtime directory (`_kernel/net/local.py`). Its name is derived
 from the workers' parent process and services.
 
-The OS releases a lock when the process that holds it exits, even after a crash. A registration is
+The OS releases a lock when the process that holds it exits, even after a crash. A process record is
 therefore live for exactly as long as it is locked, and neither a reused PID nor a leftover file can
 be mistaken for a running worker.
 
@@ -40,9 +40,9 @@ import trio
 from microos._base.process import platform
 from microos._base.process.forks import close_in_children
 from microos._hosting.servers import gunicorn
-from microos._kernel.net.local import WORKERS_DIRECTORY, private_directory, registration_files
+from microos._kernel.net.local import WORKERS_DIRECTORY, private_directory, process_record_files
 from microos._kernel.storage.system import DiskThread, SystemDisk, lock_fingerprint
-from microos._kernel.workers.registry import Registrations, WorkerRegistration, WorkerRegistry
+from microos._kernel.workers.registry import ProcessRecord, ProcessRecords, WorkerRegistry
 from microos.errors import StorageError
 from microos.settings import Settings
 
@@ -55,7 +55,7 @@ SPARES = 8
 SPARE_SIZE = 4096
 
 READ_ATTEMPTS = 3
-"""How often to read a registration that seems garbled, because it may be in the middle of a write.
+"""How often to read a record that seems garbled, because it may be in the middle of a write.
 
 Readers take no lock, since one that is paused or holds its GIL would then block all the others.
 """
@@ -99,9 +99,9 @@ class UninheritedFile:
 
 
 class SiblingRegistry(WorkerRegistry):
-    """The registry of real processes, which keeps each registration in a locked file."""
+    """The registry of real processes, which keeps each process record in a locked file."""
 
-    def __init__(self, directory: Path, own: WorkerRegistration, *, is_temporary: bool) -> None:
+    def __init__(self, directory: Path, own: ProcessRecord, *, is_temporary: bool) -> None:
         super().__init__(directory, own)
         self._folder = directory / WORKERS_DIRECTORY
         self._path = self._folder / f"{own.pid}-{os.urandom(8).hex()}"
@@ -122,7 +122,7 @@ class SiblingRegistry(WorkerRegistry):
 
         Raises:
             StorageError: If the directory is unusable, or is in use by an unrelated process.
-            OSError: If the registration can't be written.
+            OSError: If the process record can't be written.
         """
         disk = None
         try:
@@ -148,7 +148,7 @@ class SiblingRegistry(WorkerRegistry):
                     await disk.close()
                 await _in_thread(self._unregister)
 
-    def _check(self, other: WorkerRegistration) -> None:
+    def _check(self, other: ProcessRecord) -> None:
         if other.protocol != self.own.protocol:
             problem = (
                 "that process runs an incompatible release of microos; a reload can't upgrade it, "
@@ -168,7 +168,7 @@ class SiblingRegistry(WorkerRegistry):
             holder=str(other.pid),
         )
 
-    async def read(self) -> Registrations:
+    async def read(self) -> ProcessRecords:
         if self._reader is None:
             return await _in_thread(self._read)
         others = await self._reader.run(self._read)
@@ -198,7 +198,7 @@ class SiblingRegistry(WorkerRegistry):
     # The methods below block, so they run in a worker thread.
 
     def _lock_folder(self, *, create: bool = True) -> UninheritedFile:
-        """Wait for the lock on the registrations' folder. Closing the result releases it."""
+        """Wait for the lock on the process records' folder. Closing the result releases it."""
         # A lock on a folder that has since been removed excludes nobody, so start over until the
         # locked folder is the one at the path.
         while True:
@@ -223,7 +223,7 @@ class SiblingRegistry(WorkerRegistry):
             folder.close()  # The last worker to exit removed it while we were waiting for the lock.
 
     def _is_current_folder(self, folder: UninheritedFile) -> bool:
-        """Return whether an open folder is still the one at the registrations' path."""
+        """Return whether an open folder is still the one at the process records' path."""
         try:
             return os.path.samestat(os.fstat(folder.number), self._folder.stat())
         except FileNotFoundError:
@@ -258,7 +258,7 @@ class SiblingRegistry(WorkerRegistry):
                 return
 
     def _unregister(self) -> None:
-        """End the registration. The last process also removes a temporary directory."""
+        """End the process record. The last process also removes a temporary directory."""
         self._unlock()
         with suppress(OSError):
             # If a node was opened, the file stays behind, so that the member cleans up after it.
@@ -282,25 +282,25 @@ class SiblingRegistry(WorkerRegistry):
             # Pad rather than truncate, so that a kill between two steps can't leave a garbled file.
             os.pwrite(self._file.number, data.ljust(os.fstat(self._file.number).st_size), 0)
 
-    def _read(self) -> Registrations:
-        paths = registration_files(self.directory)
+    def _read(self) -> ProcessRecords:
+        paths = process_record_files(self.directory)
         if self._file is not None and self._path not in paths:
             raise FileNotFoundError(self._path)
 
-        others = Registrations([], {})
+        others = ProcessRecords([], {})
         for path in paths:
             if path == self._path:
                 continue
             with suppress(FileNotFoundError), closing(UninheritedFile(path)) as file:
                 is_live = file.is_locked()  # If it isn't, what we read next is final.
-                registration = _decode(path)
+                record = _decode(path)
                 if not is_live:
                     # Only who cleans up needs the proof, whose test makes the file look live.
-                    if registration is not None and self.cleans_up:
-                        registration = _with_proof(registration, file)
-                    others.ended[path] = registration
-                elif registration is not None:
-                    others.live.append(registration)
+                    if record is not None and self.cleans_up:
+                        record = _with_proof(record, file)
+                    others.ended[path] = record
+                elif record is not None:
+                    others.live.append(record)
         return others
 
     def _remove(self, path: Path) -> None:
@@ -326,7 +326,7 @@ class SiblingRegistry(WorkerRegistry):
 
 
 _in_use: list[UninheritedFile] = []
-"""The registrations that stay locked until this process exits."""
+"""The process records that stay locked until this process exits."""
 
 
 def _blank(path: Path) -> None:
@@ -335,15 +335,15 @@ def _blank(path: Path) -> None:
         os.pwrite(file.number, b" " * SPARE_SIZE, 0)
 
 
-def _decode(path: Path) -> WorkerRegistration | None:
+def _decode(path: Path) -> ProcessRecord | None:
     for _ in range(READ_ATTEMPTS):
         with suppress(msgspec.DecodeError):
-            return msgspec.json.decode(path.read_bytes(), type=WorkerRegistration)
+            return msgspec.json.decode(path.read_bytes(), type=ProcessRecord)
     return None
 
 
-def _with_proof(stale: WorkerRegistration, file: UninheritedFile) -> WorkerRegistration:
-    """Return a stale registration with what its file proves about the worker's exit."""
+def _with_proof(stale: ProcessRecord, file: UninheritedFile) -> ProcessRecord:
+    """Return a stale process record with what its file proves about the worker's exit."""
     if not stale.fingerprint or stale.fingerprint != lock_fingerprint(file.number).decode():
         # The worker may be running elsewhere, with the original of this directory.
         return msgspec.structs.replace(stale, boots=())
@@ -361,14 +361,14 @@ def _is_locked(path: Path) -> bool:
         return file.is_locked()
 
 
-def live_processes(directory: Path) -> list[WorkerRegistration]:
-    """Return the registrations of the processes that are using a directory, without joining it."""
+def live_processes(directory: Path) -> list[ProcessRecord]:
+    """Return the records of the processes that are using a directory, without joining it."""
     live = []
     with suppress(OSError):
-        for path in registration_files(directory):
+        for path in process_record_files(directory):
             with suppress(FileNotFoundError):
-                if _is_locked(path) and (registration := _decode(path)):
-                    live.append(registration)
+                if _is_locked(path) and (record := _decode(path)):
+                    live.append(record)
     return live
 
 
@@ -417,7 +417,7 @@ def _start_time(pid: int) -> str:
     return "0" if process is None else f"{process.started_at:.2f}"
 
 
-def temporary_directory(parent: int, own: WorkerRegistration, settings: Settings) -> Path:
+def temporary_directory(parent: int, own: ProcessRecord, settings: Settings) -> Path:
     """Return the temporary directory for `parent`'s workers, and clean up orphaned directories."""
     root = private_directory()
     _remove_orphans(root)
@@ -445,12 +445,12 @@ def _remove_orphans(root: Path) -> None:
             _, server_pid, started_at, _ = directory.name.split("-", 3)
             if _start_time(int(server_pid)) == started_at:
                 continue
-            registrations = directory.glob(f"{WORKERS_DIRECTORY}/*")
-            if not any(map(_is_locked, registrations)):
+            records = directory.glob(f"{WORKERS_DIRECTORY}/*")
+            if not any(map(_is_locked, records)):
                 _remove_directory(directory)
 
 
-_claims: dict[Path, WorkerRegistration] = {}
+_claims: dict[Path, ProcessRecord] = {}
 """The temporary directories that the nodes of this process use."""
 
 os.register_at_fork(after_in_child=_claims.clear)

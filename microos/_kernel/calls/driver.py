@@ -159,7 +159,7 @@ class CallDriver:
             end.linked = True
         self._peers[me] = here
 
-    # Endpoint registration.
+    # Registering endpoints.
 
     def serve(
         self,

@@ -97,7 +97,7 @@ class _UsualLatency:
         self.seconds += weight * (latency - self.seconds)
 
 
-class _EndpointHistory:
+class _EndpointStats:
     """What tells a queue from calls that are just slow."""
 
     def __init__(self) -> None:
@@ -140,7 +140,7 @@ class CallPriority:
         self._waiting: dict[Turn, None] = {}
         self._own: dict[Turn, None] = {}
         """Our own running calls. We only follow them while other clusters are calling too."""
-        self._endpoints: defaultdict[str, _EndpointHistory] = defaultdict(_EndpointHistory)
+        self._endpoints: defaultdict[str, _EndpointStats] = defaultdict(_EndpointStats)
         self._budget = BUDGET_MAX
         """The time budget of our own less patient callers, in seconds."""
 
@@ -190,10 +190,10 @@ class CallPriority:
             return None
 
         with shared_state.lock:
-            history = self._endpoints[endpoint]
+            stats = self._endpoints[endpoint]
             # The first call that we follow may already meet a queue, so start from earlier ones.
-            history.own_latency.seconds = history.own_latency.seconds or usual
-            turn = Turn(self, history, scheduler, waited, budget=budget)
+            stats.own_latency.seconds = stats.own_latency.seconds or usual
+            turn = Turn(self, stats, scheduler, waited, budget=budget)
             turn.started_at = now
             turn.own_ahead = len(self._own)
             turn.others_ahead = max(self._running.values(), default=0)
@@ -248,7 +248,7 @@ class CallPriority:
 
     def end(self, turn: Turn, now: float, *, is_finished: bool) -> None:
         """Give up the room of a call that has started, and learn from its latency."""
-        history = turn.history
+        stats = turn.stats
         latency = turn.latency(now)
         # While the others want more than they get, a rising latency is probably their queue. If it
         # became usual, we would let that grow forever. Each exception rules out that queue.
@@ -260,7 +260,7 @@ class CallPriority:
 
         if turn in self._own:
             del self._own[turn]
-            usual = history.own_latency
+            usual = stats.own_latency
             self._measure_own(turn, now)
             self._own_ended_at = now
             if is_finished:
@@ -269,7 +269,7 @@ class CallPriority:
                 self._round.note_success(turn.own_ahead + 1, turn.others_ahead, growth)
         else:
             self._running[turn.depth] -= 1
-            usual = history.other_latency
+            usual = stats.other_latency
             if usual.seconds and not self._was_overtaken(turn):
                 delay = (latency - usual.seconds) / max(self._budget, 2 * usual.seconds)
                 self._round.other_delay = max(self._round.other_delay or 0.0, delay)
@@ -278,21 +278,21 @@ class CallPriority:
 
         if is_finished:
             usual.add(latency, now, rise)
-            history.latest_finished = max(history.latest_finished, turn.started_at)
+            stats.latest_finished = max(stats.latest_finished, turn.started_at)
             if latency > QUICK_SHARE * self._budget:
-                history.latest_served = max(history.latest_served, turn.started_at)
+                stats.latest_served = max(stats.latest_served, turn.started_at)
 
     def _was_overtaken(self, turn: Turn) -> bool:
         """Return whether a much later call has finished first, which a queue wouldn't allow."""
-        return turn.history.latest_served > turn.started_at + self.round_time
+        return turn.stats.latest_served > turn.started_at + self.round_time
 
     def _measure_own(self, turn: Turn, now: float) -> None:
         latency = turn.latency(now)
-        usual = turn.history.own_latency.seconds
+        usual = turn.stats.own_latency.seconds
         # A call that is stuck on its own mustn't shut the others out for as long as it lasts. So it
         # only raises the alarm again while it may be at the head of a line.
         is_in_line = (
-            usual and latency < turn.budget and turn.history.latest_finished < turn.started_at
+            usual and latency < turn.budget and turn.stats.latest_finished < turn.started_at
         )
         if turn.has_raised_alarm and not is_in_line:
             return
@@ -366,7 +366,7 @@ class Turn:
     def __init__(
         self,
         priority: CallPriority,
-        history: _EndpointHistory,
+        stats: _EndpointStats,
         scheduler: Scheduler,
         waited: float,
         *,
@@ -374,7 +374,7 @@ class Turn:
         depth: int = 0,
     ) -> None:
         self._priority = priority
-        self.history = history
+        self.stats = stats
         self._scheduler = scheduler
         self._waiter: Waiter[None] | None = None
         self._waited = waited
@@ -394,7 +394,7 @@ class Turn:
         priority = self._priority
         scheduler = self._scheduler
         now = scheduler.now()
-        gives_up_at = now + min((deadline - now - self.history.other_latency.seconds) / 2, WAIT_MAX)
+        gives_up_at = now + min((deadline - now - self.stats.other_latency.seconds) / 2, WAIT_MAX)
         # Wake up once per round. If no call arrives or ends, nobody else would raise the limit.
         while now < gives_up_at and priority.is_waiting(self):
             self._waiter = waiter = scheduler.waiter()

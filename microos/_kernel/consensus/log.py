@@ -21,7 +21,7 @@ from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.sessions.driver import SessionManager
-from microos._kernel.consensus.sessions.session import HISTORY_REPLACED, NodeSession, SessionKind
+from microos._kernel.consensus.sessions.session import TIMELINE_REPLACED, NodeSession, SessionKind
 from microos._kernel.consensus.state_machines import StateMachineRegistry
 from microos._kernel.execution.data_paths import DataPaths
 from microos._kernel.execution.handle import in_caller, in_node
@@ -180,7 +180,7 @@ class ReplicatedLog:
                     data = await self._submit(state_machine, command, deadline, session, at_leader)
                 except NoQuorumError as error:
                     # The command was never sent, so a shared session can simply be replaced.
-                    if error.reason != HISTORY_REPLACED or session is not None:
+                    if error.reason != TIMELINE_REPLACED or session is not None:
                         raise
                 else:
                     self.on_committed(len(command))

@@ -19,7 +19,7 @@ class StateMachineRegistry:
         self._telemetry = telemetry
 
         self.all: list[StateMachine] = []
-        """The state machines, in the order of their registration."""
+        """The state machines, in the order in which they were registered."""
         self.members_only: dict[int, None] = {}
         """The numbers of the state machines that aren't replicated to clients and observers."""
         self.needed_to_serve: dict[int, None] = {}
@@ -30,18 +30,18 @@ class StateMachineRegistry:
         """The trails that `node.auth.audit` includes. Restoring a snapshot replaces a trail."""
 
         self._on_snapshot: list[Callable[[], Awaitable[None]]] = []
-        self._on_history_replaced: list[Callable[[], None]] = []
-        self._in_history = CancelScopes()
-        """The open `until_history_replaced` blocks."""
+        self._on_timeline_replaced: list[Callable[[], None]] = []
+        self._in_timeline = CancelScopes()
+        """The open `until_timeline_replaced` blocks."""
 
-        self.history = 0
+        self.timeline = 0
         """How often this node has found that the cluster no longer has what it had applied.
 
         Session IDs, revisions and event positions can only be compared while this stays the same.
         A new cluster epoch doesn't count, because its numbers exceed all earlier ones.
         """
         self.forked_at = 0
-        """The first log position (see `pack_position`) that differs from the previous history."""
+        """The first log position (see `pack_position`) that differs from the previous timeline."""
 
     def add_audit_trail(self, get_trail: Callable[[], AuditTrail]) -> None:
         """Include a state machine's trail in `node.auth.audit`."""
@@ -78,16 +78,16 @@ class StateMachineRegistry:
         """Call `save` before each snapshot, to write the files that the state refers to."""
         self._on_snapshot.append(save)
 
-    def on_history_replaced(self, callback: Callable[[], None]) -> None:
-        """Call `callback` when this node has loaded the state of a new `history`.
+    def on_timeline_replaced(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when this node has loaded the state of a new `timeline`.
 
         The callback must discard whatever it has derived from the previous state.
         """
-        self._on_history_replaced.append(callback)
+        self._on_timeline_replaced.append(callback)
 
-    def until_history_replaced(self) -> AbstractContextManager[object]:
-        """Cancel the `with` block when this node has loaded the state of a new `history`."""
-        return self._in_history.open()
+    def until_timeline_replaced(self) -> AbstractContextManager[object]:
+        """Cancel the `with` block when this node has loaded the state of a new `timeline`."""
+        return self._in_timeline.open()
 
     def dispatch(self, state_machine: int, event: object) -> None:
         handler = self.handlers.get(state_machine)
@@ -99,7 +99,7 @@ class StateMachineRegistry:
         for save in self._on_snapshot:
             await save()
 
-    def history_replaced(self) -> None:
-        self._in_history.cancel()
-        for callback in self._on_history_replaced:
+    def timeline_replaced(self) -> None:
+        self._in_timeline.cancel()
+        for callback in self._on_timeline_replaced:
             callback()

@@ -47,6 +47,7 @@ from microos._kernel.observability.statistics import QueueStatistics
 from microos._kernel.storage.files import write_small
 from microos.errors import RemoteProtocolError, StorageError
 from microos.gossip.core import Gossip
+from microos.gossip.effects import DialRequest
 from microos.gossip.members import GossipMember, MemberFile
 from microos.gossip.messages import (
     STATE_KINDS,
@@ -56,7 +57,6 @@ from microos.gossip.messages import (
     decode_datagram,
     decode_link,
 )
-from microos.gossip.outbox import DialRequest
 
 MEMBER_FILE_INTERVAL = 10.0
 """The minimum number of seconds between writes of the member file."""

@@ -1,11 +1,11 @@
 """An established connection to a peer (a link), with its reader, writer and liveness checks.
 
-    outbox        ─┐                    ┌─▶ LinkKeepalive: send LinkAck · Bye: close
+    send queue    ─┐                    ┌─▶ LinkKeepalive: send LinkAck · Bye: close
     LinkKeepalive, ├─▶ stream ──────────┤
     LinkAck       ─┘                    └─▶ every other frame ─▶ `on_frame`, `on_batch`
 
 A node may have two connections to the same peer. `peer.py` decides which one is the active link,
-and only that connection drains the outbox.
+and only that connection drains the send queue.
 
 A link is never closed just because the peer is unresponsive: the peer may be suspended or holding
 the GIL, and in-flight calls must survive such pauses. Its watchdog (`resumption.py`) finds out
@@ -31,8 +31,8 @@ from microos._kernel.net.handshake import (
     link_frame,
 )
 from microos._kernel.net.network import ByteStream
-from microos._kernel.net.outbox import FrameQueue
 from microos._kernel.net.resumption import LATE_TIMER, ConnectionWatchdog, ReplayBuffer, Watchdogs
+from microos._kernel.net.send_queue import FrameQueue
 from microos._kernel.net.wire import Channel
 from microos.errors import RemoteProtocolError
 
@@ -82,7 +82,7 @@ class PeerLink:
         self.inbound = use is not None
         self.dialer_boot = hello.boot if self.inbound else links.me().boot
         """The boot ID of the process that dialed, which decides between duplicate connections."""
-        self.outbox: FrameQueue | None = None
+        self.send_queue: FrameQueue | None = None
         """The queue of frames for the peer, or None if this isn't the active link."""
 
         self.received_bye = False
@@ -311,21 +311,25 @@ class PeerLink:
             await stream.send_all(data)
 
     def _gather(self) -> list[bytes]:
-        """Return the data for the next write: link messages, then the outbox, then `Bye`."""
-        outbox = self.outbox
-        if outbox is not None and outbox.on_drained is not None and not outbox.bulk_bytes:
+        """Return the data for the next write: link messages, then the send queue, then `Bye`."""
+        send_queue = self.send_queue
+        if (
+            send_queue is not None
+            and send_queue.on_drained is not None
+            and not send_queue.bulk_bytes
+        ):
             # Clear the callback first, because it may queue more frames and register itself again.
-            refill = outbox.on_drained
-            outbox.on_drained = None
+            refill = send_queue.on_drained
+            send_queue.on_drained = None
             refill()
         frames = []
         if self._control is not None:
             frames.append(link_frame(self._control(self.replay.report())))
             self._control = None
-        if self.outbox:
+        if self.send_queue:
             self.watchdog.has_written = True
-            frames += self.outbox.take(WRITE_MAX)
-        if self._bye_reason and not self.outbox:
+            frames += self.send_queue.take(WRITE_MAX)
+        if self._bye_reason and not self.send_queue:
             frames.append(link_frame(Bye(self._bye_reason)))
             self.sent_bye = True
         return frames
@@ -347,20 +351,27 @@ class PeerLink:
             self.watchdog.check_alive(urgent=True)
 
         # Only the writer task invokes `on_drained`, so it can't be bypassed while one is pending.
-        has_waiter = self.outbox is not None and self.outbox.on_drained is not None
+        has_waiter = self.send_queue is not None and self.send_queue.on_drained is not None
         is_writer_asleep = self._is_writer_idle and not self._awake.is_set()
         if is_writer_asleep and self.stream.can_send_nowait and not has_waiter:
             self._write_inline()
-            if not (self._unsent or self._must_flush or self.outbox):
+            if not (self._unsent or self._must_flush or self.send_queue):
                 return  # Nothing is left for the writer.
         self._awake.set()
 
     def _write_inline(self) -> None:
-        """Write from the outbox without blocking, unless the writer has anything else to send."""
-        if self.outbox is None or self._unsent or self._control or self._bye_reason or self.ended:
+        """Write from the send queue without blocking, unless the writer has other data to send."""
+        if (
+            self.send_queue is None
+            or self._unsent
+            or self._control
+            or self._bye_reason
+            or self.ended
+        ):
             return
-        data = b"".join(self.outbox.take(WRITE_MAX))
-        self._unsent = data  # The frames have left the outbox, so keep them in case sending raises.
+        data = b"".join(self.send_queue.take(WRITE_MAX))
+        # The frames have left the send queue, so keep them in case sending raises.
+        self._unsent = data
         self.replay.record(data)
         self.watchdog.has_written = True
         sent = self.stream.send_nowait(data)
@@ -386,8 +397,8 @@ class PeerLink:
             await self._acknowledged.wait()
 
     def retire(self) -> None:
-        """Stop draining the outbox, but keep reading for `LINGER` seconds."""
-        self.outbox = None
+        """Stop draining the send queue, but keep reading for `LINGER` seconds."""
+        self.send_queue = None
         self._clock.call_at(self._clock.now() + LINGER, self._scope.cancel)
 
     def close(self, reason: str, *, discard: bool) -> None:
@@ -408,7 +419,7 @@ class PeerLink:
     def abort(self) -> None:
         """Reset the connection immediately."""
         self._aborted = self._discards_input = True
-        self.outbox = None
+        self.send_queue = None
         self._scope.cancel()
 
     def finish(self) -> None:

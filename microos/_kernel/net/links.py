@@ -1,8 +1,8 @@
 """Manages this node's links to its peers: dialing on demand, accepting, replacing and closing.
 
-    send ─▶ outbox ─▶ writer ─▶ stream ─▶ reader ─▶ on_frame(channel, node_id, boot, body)
+    send ─▶ send queue ─▶ writer ─▶ stream ─▶ reader ─▶ on_frame(channel, node_id, boot, body)
               │ bounded; urgent frames first
-              └ dials if there is no link; drops while the outbox is full or the dial backs off
+              └ dials if there is no link; drops while the send queue is full or the dial backs off
 
 There is one link per pair of processes, and each process is identified by its node ID and boot ID.
 `handshake.py` establishes connections, `peer.py` chooses between duplicate connections, and
@@ -68,9 +68,9 @@ from microos._kernel.net.network import (
     StreamListener,
     TlsSessionFactory,
 )
-from microos._kernel.net.outbox import FrameQueue
 from microos._kernel.net.peer import Peer
 from microos._kernel.net.resumption import Watchdogs
+from microos._kernel.net.send_queue import FrameQueue
 from microos._kernel.net.wire import Channel, WrongClusterError
 from microos.errors import RemoteProtocolError
 
@@ -194,7 +194,7 @@ class LinkManager:
             urgent: Send the frame ahead of all non-urgent frames.
 
         Returns:
-            False if the frame was dropped because the outbox is full, the node's address is
+            False if the frame was dropped because the send queue is full, the node's address is
             unknown, or a reconnect backoff is in effect. True doesn't guarantee delivery.
 
         Cost:
@@ -220,13 +220,13 @@ class LinkManager:
         queued = 0
         peer = self._peers.get(node_id)
         try:
-            # Without a link, the frames wait in the outbox while we dial. If the node can't be
+            # Without a link, the frames wait in the send queue while we dial. If the node can't be
             # dialed now, there is no `peer`, and all of them are dropped.
             if peer is None or peer.is_idle:
                 peer = self._start_dial(node_id)
             if peer is not None:
                 frames = wire.pack_frames(channel, bodies)
-                queued = peer.outbox.put(frames, urgent=urgent, bulk=bulk)
+                queued = peer.send_queue.put(frames, urgent=urgent, bulk=bulk)
                 if queued and peer.link is not None:
                     peer.link.wake(channel)
         except Exception as error:
@@ -248,9 +248,9 @@ class LinkManager:
                 written. It replaces any earlier callback, and isn't invoked if the link is lost.
         """
         peer = self._peers.get(node_id)
-        if peer is None or not peer.outbox.bulk_bytes:
+        if peer is None or not peer.send_queue.bulk_bytes:
             return False
-        peer.outbox.on_drained = on_drained
+        peer.send_queue.on_drained = on_drained
         return True
 
     async def dial(
@@ -341,10 +341,10 @@ class LinkManager:
         peer = self._peers.get(node_id)
         return peer is not None and peer.link is not None and boot in (None, peer.link.boot)
 
-    def outboxes(self) -> dict[NodeId, FrameQueue]:
-        """Return the outbox of every connected peer, keyed by node ID."""
+    def send_queues(self) -> dict[NodeId, FrameQueue]:
+        """Return the send queue of every connected peer, keyed by node ID."""
         peers = sorted(self._peers.items())
-        return {node_id: peer.outbox for node_id, peer in peers if peer.link is not None}
+        return {node_id: peer.send_queue for node_id, peer in peers if peer.link is not None}
 
     # Inbound connections.
 
@@ -613,11 +613,11 @@ class LinkManager:
         if peer.link is not None:
             return  # Even if our dial failed, the peer may have dialed us in the meantime.
         if result.outcome == "ok":
-            self._drop_outbox(peer)
+            self._drop_send_queue(peer)
             return
-        # Start the backoff first, or `_drop_outbox` would forget the peer.
+        # Start the backoff first, or `_drop_send_queue` would forget the peer.
         peer.dial_failed(address, self.clock.now(), self.random)
-        self._drop_outbox(peer)
+        self._drop_send_queue(peer)
         self.on_diagnostic(DialFailed(peer.node_id, address, result.outcome))
 
     async def _connect(
@@ -875,7 +875,7 @@ class LinkManager:
             # refused the connection.
             peer.dial_failed(link.address, self.clock.now(), self.random)
         self.counters["links.lost"] += 0 if link.is_clean else 1
-        self._drop_outbox(peer)
+        self._drop_send_queue(peer)
         self.data.link_lost(link.node_id, linger=link.is_clean)
         self.on_diagnostic(LinkLost(link.node_id, link.boot, link.is_clean))
 
@@ -898,12 +898,12 @@ class LinkManager:
                 retained[node_id] = peer
         self._peers = retained
 
-    def _drop_outbox(self, peer: Peer) -> None:
+    def _drop_send_queue(self, peer: Peer) -> None:
         """Drop a disconnected peer's queued frames, and remove the peer unless it's in backoff."""
         if peer.is_dialing:
             return
-        self.counters["links.drops"] += len(peer.outbox)
-        peer.outbox.clear()
+        self.counters["links.drops"] += len(peer.send_queue)
+        peer.send_queue.clear()
         if not peer.has_failed:
             self._peers.pop(peer.node_id, None)
 

@@ -192,8 +192,8 @@ def listener_pid(path: Path) -> int | None:
     return None
 
 
-def registration_files(directory: Path) -> list[Path]:
-    """Return the registrations in a data directory, but none of the user's own files."""
+def process_record_files(directory: Path) -> list[Path]:
+    """Return the process records in a data directory, but none of the user's own files."""
     files = (directory / WORKERS_DIRECTORY).iterdir()
     return sorted(path for path in files if re.fullmatch(r"\d+-[0-9a-f]{16}", path.name))
 
@@ -201,10 +201,10 @@ def registration_files(directory: Path) -> list[Path]:
 def has_workers(directory: Path) -> bool:
     """Return whether a worker is using a data directory, and will therefore start an agent."""
     with suppress(OSError):
-        for path in registration_files(directory):
-            with suppress(FileNotFoundError), path.open("rb") as registration:
+        for path in process_record_files(directory):
+            with suppress(FileNotFoundError), path.open("rb") as record:
                 try:
-                    fcntl.flock(registration, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                    fcntl.flock(record, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     return True
     return False

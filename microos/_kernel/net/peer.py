@@ -1,4 +1,4 @@
-"""Per-peer state: the outbox, the link and the dial backoff.
+"""Per-peer state: the send queue, the link and the dial backoff.
 
 Two processes can end up with two connections to each other, either because both dialed
 simultaneously or because one side redialed before the other noticed that the first connection had
@@ -23,17 +23,17 @@ from __future__ import annotations
 from microos._base.timing.backoff import Backoff
 from microos._base.types import Address, NodeId, RandomSource
 from microos._kernel.net.link import PeerLink
-from microos._kernel.net.outbox import FrameQueue
+from microos._kernel.net.send_queue import FrameQueue
 
 DIAL_BACKOFF = Backoff(0.05, 5.0, jitter=(0.8, 1.2))
 
 
 class Peer:
-    """A remote node's outbox and its connections: the active link and at most one spare."""
+    """A remote node's send queue and its connections: the active link and at most one spare."""
 
     def __init__(self, node_id: NodeId) -> None:
         self.node_id = node_id
-        self.outbox = FrameQueue()
+        self.send_queue = FrameQueue()
         self.link: PeerLink | None = None
         self.spare: PeerLink | None = None
         self.is_dialing = False
@@ -118,7 +118,7 @@ class Peer:
             self.spare = None
         if self.link is not link:
             return False
-        link.outbox = None
+        link.send_queue = None
         self.link = None
         self._reset_spare()
         return True
@@ -130,9 +130,9 @@ class Peer:
 
     def _use(self, link: PeerLink) -> None:
         if self.link is not None:
-            self.link.outbox = None
+            self.link.send_queue = None
         self.link = link
-        link.outbox = self.outbox
+        link.send_queue = self.send_queue
         link.wake()
 
     # Backoff.
@@ -169,14 +169,14 @@ class Peer:
 
     def check(self) -> None:
         """Assert all invariants."""
-        self.outbox.check()
-        assert self.link is not None or self.is_dialing or len(self.outbox) == 0
+        self.send_queue.check()
+        assert self.link is not None or self.is_dialing or len(self.send_queue) == 0
         assert self.link is not None or self.spare is None
         if self.link is not None:
             assert self.link.node_id == self.node_id
-            assert self.link.outbox is self.outbox
+            assert self.link.send_queue is self.send_queue
         if self.link is not None and self.spare is not None:
-            assert self.spare.outbox is None
+            assert self.spare.send_queue is None
             assert self.spare.node_id == self.node_id
             assert self.spare.boot == self.link.boot
             assert self.spare.inbound != self.link.inbound

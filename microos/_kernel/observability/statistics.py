@@ -11,7 +11,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.types import NodeId
-from microos._kernel.net.outbox import FrameQueue
+from microos._kernel.net.send_queue import FrameQueue
 from microos.gossip.members import GossipMember
 from microos.raft.entry import Configuration
 from microos.raft.health import MemberHealth
@@ -124,14 +124,14 @@ class NodeStatistics(msgspec.Struct, frozen=True):
 
 
 def link_queues(
-    outboxes: Mapping[NodeId, FrameQueue], members: Sequence[GossipMember]
+    send_queues: Mapping[NodeId, FrameQueue], members: Sequence[GossipMember]
 ) -> Iterator[QueueStatistics]:
     """Yield statistics for each link's send queue, named after the peer."""
     names = names_of(members)
-    for node_id, outbox in outboxes.items():
+    for node_id, send_queue in send_queues.items():
         name = f"links.{names.get(node_id, node_id)}"
-        bound = limits.LINK_OUTBOX_FRAMES
-        yield QueueStatistics(name, len(outbox), bound, "reject", outbox.drops)
+        bound = limits.LINK_QUEUE_FRAMES
+        yield QueueStatistics(name, len(send_queue), bound, "reject", send_queue.drops)
 
 
 def voters_may_fail(configuration: Configuration, group: Mapping[NodeId, MemberHealth]) -> int:

@@ -10,7 +10,7 @@ asks a member whether the group has room for another log replica. If the group i
 becomes an observer. When an observer later appears in the Raft configuration, it creates a log and
 rejoins the group.
 
-A member whose log belongs to a replaced history (`raft/lineage.py`) takes the same detour, because
+A member whose log belongs to a replaced timeline (`raft/lineage.py`) takes the same detour, because
 Raft would never overwrite entries that the member considers committed.
 """
 
@@ -151,9 +151,9 @@ class MemberRole(RaftRole):
             observe_from = await self._wait_until_no_vacancy(group)
             nursery.cancel_scope.cancel()
 
-        async def leave_if_history_replaced() -> None:
+        async def leave_if_timeline_replaced() -> None:
             nonlocal observe_from
-            observe_from = await self._wait_until_history_replaced(group)
+            observe_from = await self._wait_until_timeline_replaced(group)
             nursery.cancel_scope.cancel()
 
         async def start_from_last_known() -> None:
@@ -165,7 +165,7 @@ class MemberRole(RaftRole):
         async with trio.open_nursery() as nursery:
             self._epochs.begin(nursery.cancel_scope)  # The end of the epoch cancels this block.
             nursery.start_soon(leave_if_no_vacancy)
-            nursery.start_soon(leave_if_history_replaced)
+            nursery.start_soon(leave_if_timeline_replaced)
             nursery.start_soon(start_from_last_known)
             nursery.start_soon(self._ring.proposer.run)
             nursery.start_soon(self._become_ready, group)
@@ -277,11 +277,11 @@ class MemberRole(RaftRole):
                 if not _decode_bool(reply.body):
                     return position_of(self._local.cluster_id, group.state_machines)
 
-    async def _wait_until_history_replaced(self, group: MemberGroup) -> FeedRequest:
-        """Poll once per second until a new leader confirms that it lacks this node's history.
+    async def _wait_until_timeline_replaced(self, group: MemberGroup) -> FeedRequest:
+        """Poll once per second until a new leader confirms that it lacks this node's timeline.
 
         Returns:
-            A position that the leader's history doesn't include.
+            A position that the leader's timeline doesn't include.
         """
         # `verified` is the latest position that no leader has disputed, so it dates from before the
         # new leader's time. Asking about the current position instead could miss a replacement: if
@@ -313,7 +313,7 @@ class MemberRole(RaftRole):
             verified = current
 
     async def _leader_lacks(self, position: FeedRequest, leader_id: NodeId) -> bool:
-        """Ask the leader whether its history lacks `position`."""
+        """Ask the leader whether its timeline lacks `position`."""
         deadline = self._clock.now() + VACANCY_TIMEOUT
         reply = await self._calls.attempt(leader_id, IS_REPLACED, encode(position), deadline)
         return _decode_bool(reply.body)
@@ -341,7 +341,7 @@ class MemberRole(RaftRole):
 
         Args:
             former: The group that this node is leaving.
-            position: A position in this node's log, by which its first stream checks its history.
+            position: A position in this node's log, by which its first stream checks its timeline.
         """
         creator = _LogCreator(self._local.files, self._readiness)
 

@@ -117,7 +117,8 @@ class ShutdownSequence:
     def on_leave(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a short cleanup `task` after the `on_stop` tasks, while the node is still a member.
 
-        The tasks run in the order of registration. An aborted shutdown cancels or skips them.
+        The tasks run in the order in which they were registered. An aborted shutdown cancels or
+        skips them.
         """
         self._on_leave.append(task)
 

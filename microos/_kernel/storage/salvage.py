@@ -171,7 +171,7 @@ def _piece_together(files: Mapping[str, bytes], identity: DirectoryIdentity) -> 
     for name in sorted(name for name in files if name.endswith(SUFFIX)):
         if header := decode_header(files[name]):
             if (header.cluster, header.epoch) != (identity.cluster, identity.epoch):
-                return salvaged  # This node has left the history that these files belong to.
+                return salvaged  # This node has left the timeline that these files belong to.
             salvaged.node_id = NodeId(header.node)
         records += intact_records(files[name], identity)
 

@@ -100,6 +100,6 @@ def _has_old_worker(snapshot: Sequence[bytes]) -> bool:
     # Such a worker has registered its functions without fingerprints.
     return any(
         len(function) <= _FINGERPRINT or not function[_FINGERPRINT]
-        for registration, *_ in workers.values()
-        for function in registration[_FUNCTIONS]
+        for spec, *_ in workers.values()
+        for function in spec[_FUNCTIONS]
     )

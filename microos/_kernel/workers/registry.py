@@ -1,6 +1,7 @@
 """What the processes that share a directory tell each other, wherever it is stored.
 
-`_hosting/workers/siblings.py` keeps the registrations in locked files, and the simulator in memory.
+`_hosting/workers/siblings.py` keeps these *process records* in locked files, and the simulator
+keeps them in memory.
 """
 
 from abc import ABC, abstractmethod
@@ -22,7 +23,7 @@ It is `aborting` if it has been told not to wait for their tasks and handovers.
 """
 
 
-class WorkerRegistration(msgspec.Struct, frozen=True):
+class ProcessRecord(msgspec.Struct, frozen=True):
     """The information that a process publishes to the others in its directory."""
 
     pid: int
@@ -63,7 +64,7 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
     boots: tuple[BootId, ...] = ()
     """The boot IDs of the nodes that run its application: its own, and its task children's."""
     fingerprint: str = ""
-    """Tells this registration from a copy, and from one that was made before a reboot."""
+    """Tells this record from a copy, and from one that was made before a reboot."""
     may_still_run: bool = False
     """Set by the member if the process's node has closed, but has left application code running."""
 
@@ -101,7 +102,7 @@ class WorkerRegistration(msgspec.Struct, frozen=True):
         """Whether the process's node has yet to close."""
         return self.phase in ("open", "stopping")
 
-    def conflict(self, other: "WorkerRegistration") -> str:
+    def conflict(self, other: "ProcessRecord") -> str:
         """Return why `other` can't be a worker of the same application, or an empty string.
 
         The two workers' secrets and services must overlap but needn't be identical, because old and
@@ -132,7 +133,7 @@ def _overlap(first: Sequence[str], second: Sequence[str]) -> bool:
     return first == second or any(item in second for item in first)
 
 
-def agent_starters(processes: Sequence[WorkerRegistration]) -> list[WorkerRegistration]:
+def agent_starters(processes: Sequence[ProcessRecord]) -> list[ProcessRecord]:
     """Return those that should start the agent: the web workers, or else any workers, or else all.
 
     A task worker may have a lower priority than the site. A script's settings may also lack what
@@ -142,22 +143,22 @@ def agent_starters(processes: Sequence[WorkerRegistration]) -> list[WorkerRegist
     return [each for each in workers if each.is_web] or workers or list(processes)
 
 
-class Registrations(msgspec.Struct, frozen=True):
-    """The registrations of the other processes."""
+class ProcessRecords(msgspec.Struct, frozen=True):
+    """The records of the other processes."""
 
-    live: list[WorkerRegistration]
-    ended: dict[Path, WorkerRegistration | None]
+    live: list[ProcessRecord]
+    ended: dict[Path, ProcessRecord | None]
     """The stale ones by path, or None for one that is unreadable.
 
-    A stale registration lists `boots` only if it is the original, because only then does its lock
+    A stale process record lists `boots` only if it is the original, because only then does its lock
     say anything about the process.
     """
 
     @property
-    def member(self) -> WorkerRegistration | None:
+    def member(self) -> ProcessRecord | None:
         return next((each for each in self.live if each.is_member), None)
 
-    def all(self) -> list[WorkerRegistration]:
+    def all(self) -> list[ProcessRecord]:
         return [*self.live, *filter(None, self.ended.values())]
 
     def has_left_during(self, server: str) -> bool:
@@ -166,9 +167,9 @@ class Registrations(msgspec.Struct, frozen=True):
 
 
 class WorkerRegistry(ABC):
-    """This process's registration in a shared directory, and what it knows of the others."""
+    """This process's record in a shared directory, and what it knows of the others."""
 
-    def __init__(self, directory: Path, own: WorkerRegistration) -> None:
+    def __init__(self, directory: Path, own: ProcessRecord) -> None:
         self.directory = directory
         self.own = own
         self.has_member = True
@@ -180,7 +181,7 @@ class WorkerRegistry(ABC):
         return self.own.is_member or (self.own.role == "runner" and not self.has_member)
 
     async def update(self, **changes: object) -> None:
-        """Change some fields of this process's registration.
+        """Change some fields of this process's record.
 
         Raises:
             OSError: If it can't be written.
@@ -198,8 +199,8 @@ class WorkerRegistry(ABC):
     # The operating system, or the simulator.
 
     @abstractmethod
-    async def read(self) -> Registrations:
-        """Return the other processes' registrations.
+    async def read(self) -> ProcessRecords:
+        """Return the other processes' records.
 
         Raises:
             FileNotFoundError: If the directory has been deleted, moved or replaced.
@@ -208,14 +209,14 @@ class WorkerRegistry(ABC):
 
     @abstractmethod
     async def remove(self, path: Path) -> None:
-        """Remove a stale registration."""
+        """Remove a stale process record."""
 
     @abstractmethod
     def is_server_running(self, server: str) -> bool:
-        """Return whether a `WorkerRegistration.server` is known to be running."""
+        """Return whether a `ProcessRecord.server` is known to be running."""
 
     def lock_descriptor(self) -> int | None:
-        """Return a file descriptor that keeps the registration live in a child that inherits it."""
+        """Return a file descriptor that keeps our record live in a child that inherits it."""
         return None
 
     @abstractmethod

@@ -2,14 +2,14 @@
 
 Shedding suits a caller who can go away. A task or an event handler can't: it would fail, use up an
 attempt, and make room for the next one to do the same. So it waits and tries again instead. It
-keeps its slot meanwhile, which stops its worker from taking more.
+keeps its permit meanwhile, which stops its worker from taking more.
 
     operation ─▶ waiting ─▶ running ─▶ result, or any other error
                     ▲          │ shed
                     └─ pause ◀─┘
 
 If each one simply slept and retried, a backlog would flood the callee with retries, and some would
-starve: room appears when a call ends, and the next task in that slot would take it first. So a
+starve: room appears when a call ends, and the next task with that permit would take it first. So a
 node's background operations on one target share a window, which lets some of them run at a
 time. It has no limit until one is shed, and loses it again when none is running or waiting.
 

@@ -54,7 +54,7 @@ _MESSAGEPACK = 0
 """The RPC flags for a body in the default encoding."""
 
 
-class EventForwarder(Protocol):
+class EventPusher(Protocol):
     """Takes the place of a handler, and passes events on to a service without a node.
 
     It authorizes each event for its recipient, so the rights of this node don't apply.
@@ -64,7 +64,7 @@ class EventForwarder(Protocol):
     value_type: Any
     batch_runner: BatchRunnerFactory
 
-    async def forward(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> bool:
+    async def push(self, stored: StoredEvent, span_fields: Mapping[str, Any]) -> bool:
         """Return True to acknowledge an event, or False if nobody could be reached.
 
         Raises:
@@ -107,7 +107,7 @@ class Attempt(BatchJob):
                 self.has_succeeded = True
             else:
                 self._on_start()
-                self.has_succeeded = await subscriber.forward(self.stored, self._span_fields())
+                self.has_succeeded = await subscriber.push(self.stored, self._span_fields())
                 self.is_withdrawn = not self.has_succeeded
         except MicroosError as error:
             # The node's thread keeps this for a while. It gets a bare copy, or it would be the last
@@ -234,7 +234,7 @@ class AttemptRunner:
         self,
         kernel: Kernel,
         declared: DurableSubscription,
-        subscriber: MessageSubscriber | EventForwarder,
+        subscriber: MessageSubscriber | EventPusher,
         session: NodeSession,
         pool: TaskPool,
         *,

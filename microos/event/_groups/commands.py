@@ -124,7 +124,7 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     fitness: ConsumerFitness = ConsumerFitness()
     reserved_2: bool = False
     """Unused. It keeps the later fields at their positions in stored data."""
-    is_forwarding: bool = False
+    is_push: bool = False
     """Whether a member consumes for a registered service, and sends the events to its webhooks."""
     only_reserves: bool = False
     """Whether to create or check the group without joining it."""

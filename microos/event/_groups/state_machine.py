@@ -17,7 +17,7 @@ releases is reassigned immediately. Because such a consumer has stopped deliveri
 of its session isn't counted as a crash.
 
 A group belongs to the service that created it, although the handlers of other services may join it.
-A *forwarded* group, whose events go to the webhooks of a registered service, is created on behalf
+A *push group*, whose events go to the webhooks of a registered service, is created on behalf
 of an account, so stricter rules apply. No other service may join it, and it can't keep a name from
 the service that the group is named after. Each registered service is also limited in its number of
 groups and wildcards.
@@ -125,7 +125,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """Unused. It keeps the later fields at their positions in stored data."""
     reserved_3: bool = False
     """Unused. It keeps the later fields at their positions in stored data."""
-    is_forwarded: bool = False
+    is_push: bool = False
     """Whether its events go to registered instances instead of handlers."""
     used_at: int = 0
     """The log time at which a consumer last joined or left, or 0 if that wasn't recorded."""
@@ -258,16 +258,16 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     ) -> GroupCommandApplied:
         if body.records_use and self._timed_since is None:
             self._timed_since = stamp.time
-        if body.is_forwarding:
+        if body.is_push:
             self._check_wildcards(body)
-        # A forwarded group may have to give up the name. The join then creates a new group, so this
+        # A push group may have to give up the name. The join then creates a new group, so this
         # must precede the test for `is_new`.
         self._reclaim_name(body, stamp, events)
 
         is_new = body.group not in self.groups
         replaced = ""
         if is_new:
-            if body.is_forwarding:
+            if body.is_push:
                 self._check_group_quota(body)
             replaced = self._make_room(body, stamp, events)
             self._create(body)
@@ -331,7 +331,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             platform_after=body.platform_after,
             service=body.service,
             since=body.since,
-            is_forwarded=body.is_forwarding,
+            is_push=body.is_push,
         )
         self.groups[body.group] = group
         self.failures[body.group] = GroupFailures(FailuresSnapshot())
@@ -340,18 +340,18 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     def _check_join(group: ConsumerGroup, body: JoinGroup) -> None:
         """Raise an error if a group can't accept a consumer."""
         # Only handlers may share a group between services.
-        if group.service != body.service and (group.is_forwarded or body.is_forwarding):
+        if group.service != body.service and (group.is_push or body.is_push):
             raise UnauthorizedError(
                 f"consumer group {body.group!r} belongs to another service; use a different group "
                 "name, or delete the group with `microos event delete-group`"
             )
         # The right to register an instance must not give away the events of a service's handlers.
-        if group.is_forwarded != body.is_forwarding:
+        if group.is_push != body.is_push:
             raise UnauthorizedError(
                 f"consumer group {body.group!r} cannot serve both handlers and registered "
                 "instances; use a different group name"
             )
-        # Forwarders leave by themselves once a registration has changed their topics.
+        # Pushers leave by themselves once a registration has changed their topics.
         has_fixed_topics = group.consumers and not body.only_reserves
         if has_fixed_topics and set(group.patterns) != set(body.patterns):
             # Each event is delivered to only one consumer in the group, so it would be lost if that
@@ -371,13 +371,13 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             )
 
     def _reclaim_name(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
-        """Delete another service's forwarded group if its name belongs to the joining service.
+        """Delete another service's push group if its name belongs to the joining service.
 
         An account could otherwise block a service's handlers by taking their group's name first.
         """
         name = body.group
         group = self.groups.get(name)
-        if group is None or not group.is_forwarded:
+        if group is None or not group.is_push:
             return
         if _is_named_after(name, group.service) or not _is_named_after(name, body.service):
             return
@@ -399,7 +399,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     def _check_group_quota(self, body: JoinGroup) -> None:
         """Raise `LimitError` if a registered service may not create another group."""
         held = sum(
-            group.is_forwarded and group.service == body.service for group in self.groups.values()
+            group.is_push and group.service == body.service for group in self.groups.values()
         )
         if held >= limits.WEBHOOK_GROUPS_MAX:
             raise LimitError(

@@ -66,7 +66,7 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.event._groups.attempts import Attempt, AttemptRunner, EventForwarder
+from microos.event._groups.attempts import Attempt, AttemptRunner, EventPusher
 from microos.event._groups.commands import (
     Command,
     CommitOffsets,
@@ -194,7 +194,7 @@ class GroupConsumer:
         self,
         context: ConsumerContext,
         declared: DurableSubscription,
-        subscriber: MessageSubscriber | EventForwarder,
+        subscriber: MessageSubscriber | EventPusher,
     ) -> None:
         self.declared = declared
         self._context = context
@@ -501,7 +501,7 @@ class GroupConsumer:
         group = self._context.state_machine.groups.get(self.declared.group)
         wanted = self._service, self.declared.patterns
         # Skip the write if an earlier registration has created the very same group.
-        if group is None or not group.is_forwarded or (group.service, group.patterns) != wanted:
+        if group is None or not group.is_push or (group.service, group.patterns) != wanted:
             join = self._join_command(await self._store.end())
             command = msgspec.structs.replace(join, only_reserves=True)
             reserved = await self._kernel.log.execute(GroupStateMachine, command, timeout=TIMEOUT)
@@ -544,7 +544,7 @@ class GroupConsumer:
             since=since,
             time=self._clock.wall(),
             fitness=self._fitness(),
-            is_forwarding=self.is_forwarding,
+            is_push=self.is_forwarding,
             records_use=True,
         )
 

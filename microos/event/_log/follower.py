@@ -1,7 +1,7 @@
 """Follows the event log, for subscriptions and consumer groups alike.
 
 The reader owns its position, because only the reader knows when to move it: a subscription rewinds
-when the cluster's history is replaced, and a consumer whenever it is assigned a partition. Either
+when the cluster's timeline is replaced, and a consumer whenever it is assigned a partition. Either
 one cancels `next_page` and calls it again, which loses no events.
 """
 

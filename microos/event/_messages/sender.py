@@ -92,7 +92,7 @@ NO_FALLBACKS: _Fallbacks = ()
 _decode_indexes: Decoder[list[int]] = Decoder(list[int])
 
 
-class _MessageOutbox(msgspec.Struct, eq=False):
+class _SendQueue(msgspec.Struct, eq=False):
     """The unacknowledged messages for one node."""
 
     node_id: NodeId
@@ -121,10 +121,10 @@ class MessageSender:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._random = kernel.runtime.random("messages")
-        self._outboxes: dict[NodeId, _MessageOutbox] = {}
+        self._send_queues: dict[NodeId, _SendQueue] = {}
         self._published = 0
         self._confirmed = trio.lowlevel.ParkingLot()
-        """The tasks that wait for an outbox to drain. Every response wakes them."""
+        """The tasks that wait for a send queue to drain. Every response wakes them."""
         kernel.shutdown.on_leave(self._finish_sending)
 
     def send_to_all(
@@ -135,15 +135,15 @@ class MessageSender:
         span: bytes,
     ) -> Awaitable[None]:
         """Send a message, and return an awaitable that applies backpressure."""
-        full: Sequence[_MessageOutbox]
+        full: Sequence[_SendQueue]
         if len(receivers) == 1:  # This is the common case, and it needs no grouping by node.
             target, others = self._choose(receivers[0])
             envelope = MessageEnvelope(topic, target.name, value, span)
-            outbox = self._enqueue(target.node_id, envelope, (others,))
-            full = (outbox,) if outbox.count >= IN_FLIGHT_MAX else ()
+            queue = self._enqueue(target.node_id, envelope, (others,))
+            full = (queue,) if queue.count >= IN_FLIGHT_MAX else ()
         else:
-            outboxes = self.send(topic, value, receivers, span)
-            full = [each for each in outboxes if each.count >= IN_FLIGHT_MAX]
+            queues = self.send(topic, value, receivers, span)
+            full = [each for each in queues if each.count >= IN_FLIGHT_MAX]
         self._published += 1
         if full or self._published % YIELD_EVERY == 0:
             return self._wait_for_room(full)
@@ -151,8 +151,8 @@ class MessageSender:
 
     def has_room(self, node_id: NodeId) -> bool:
         """Return whether a node is below its limit of unacknowledged messages."""
-        outbox = self._outboxes.get(node_id)
-        return outbox is None or outbox.count < IN_FLIGHT_MAX
+        queue = self._send_queues.get(node_id)
+        return queue is None or queue.count < IN_FLIGHT_MAX
 
     def send(
         self,
@@ -161,8 +161,8 @@ class MessageSender:
         receivers: Sequence[Sequence[SubscriptionTarget]],
         span: bytes,
         is_republished: bool = False,
-    ) -> Sequence[_MessageOutbox]:
-        """Send a message to one target of each receiver, and return the outboxes that it used.
+    ) -> Sequence[_SendQueue]:
+        """Send a message to one target of each receiver, and return the send queues that it used.
 
         Args:
             receivers: The subscriptions of each group or lone subscriber. One of them gets the
@@ -175,7 +175,7 @@ class MessageSender:
             target, others = self._choose(targets)
             by_node[target.node_id][target.name] = others
 
-        outboxes = []
+        queues = []
         for node_id, fallbacks_by_name in by_node.items():
             names = tuple(fallbacks_by_name)
             fallbacks = tuple(fallbacks_by_name.values())
@@ -187,8 +187,8 @@ class MessageSender:
                 envelope = MessageEnvelope(
                     topic, first_name, value, span, is_republished, more_names
                 )
-                outboxes.append(self._enqueue(node_id, envelope, fallbacks[start:end]))
-        return outboxes
+                queues.append(self._enqueue(node_id, envelope, fallbacks[start:end]))
+        return queues
 
     def _choose(
         self, targets: Sequence[SubscriptionTarget]
@@ -213,37 +213,37 @@ class MessageSender:
 
     def _enqueue(
         self, node_id: NodeId, envelope: MessageEnvelope, fallbacks: Sequence[_Fallbacks]
-    ) -> _MessageOutbox:
-        outbox = self._outboxes.get(node_id)
-        if outbox is None:
-            outbox = self._outboxes[node_id] = _MessageOutbox(node_id)
-        outbox.waiting.append(envelope)
-        outbox.fallbacks += fallbacks
-        outbox.count += 1
-        outbox.size += len(envelope.value)
-        if not outbox.calls or len(outbox.fallbacks) >= BATCH_SIZE or outbox.size >= BATCH_BYTES:
-            self._flush(outbox)
-        return outbox
+    ) -> _SendQueue:
+        queue = self._send_queues.get(node_id)
+        if queue is None:
+            queue = self._send_queues[node_id] = _SendQueue(node_id)
+        queue.waiting.append(envelope)
+        queue.fallbacks += fallbacks
+        queue.count += 1
+        queue.size += len(envelope.value)
+        if not queue.calls or len(queue.fallbacks) >= BATCH_SIZE or queue.size >= BATCH_BYTES:
+            self._flush(queue)
+        return queue
 
-    def _flush(self, outbox: _MessageOutbox) -> None:
-        """Send an outbox's unsent messages in a single call."""
-        envelopes = outbox.waiting
-        done = partial(self._on_response, outbox, envelopes, outbox.fallbacks)
-        outbox.waiting = []
-        outbox.fallbacks = []
-        outbox.size = 0
-        outbox.calls += 1
-        if outbox.calls > limits.RPC_CALLS_MAX:
+    def _flush(self, queue: _SendQueue) -> None:
+        """Send a send queue's unsent messages in a single call."""
+        envelopes = queue.waiting
+        done = partial(self._on_response, queue, envelopes, queue.fallbacks)
+        queue.waiting = []
+        queue.fallbacks = []
+        queue.size = 0
+        queue.calls += 1
+        if queue.calls > limits.RPC_CALLS_MAX:
             # A slow node no longer holds publishers back, so nothing else bounds its backlog.
             done(UnavailableError("the node has too many unacknowledged messages"))
         else:
             body = encode(envelopes)
             deadline = self._clock.now() + TIMEOUT
-            self._kernel.calls.post(outbox.node_id, ENDPOINT, body, deadline, done, gather=True)
+            self._kernel.calls.post(queue.node_id, ENDPOINT, body, deadline, done, gather=True)
 
     def _on_response(
         self,
-        outbox: _MessageOutbox,
+        queue: _SendQueue,
         envelopes: Sequence[MessageEnvelope],
         fallbacks: Sequence[_Fallbacks],
         outcome: Outcome,
@@ -254,8 +254,8 @@ class MessageSender:
             fallbacks: One item for each delivery in the batch.
             outcome: The node's response, or an error.
         """
-        outbox.calls -= 1
-        outbox.count -= len(envelopes)
+        queue.calls -= 1
+        queue.count -= len(envelopes)
 
         # Work out which deliveries have certainly failed, by their index in the batch.
         failed: Collection[int] = ()
@@ -265,17 +265,17 @@ class MessageSender:
             # The batch may have arrived, and failing over could deliver a message twice.
             self._kernel.runtime.counters["messages.lost"] += len(fallbacks)
         else:
-            outbox.is_slow = False
+            queue.is_slow = False
             if outcome.body:  # It is empty if the node has accepted everything.
                 failed = self._read_response(outcome.body, fallbacks)
         if failed:
             self._fail_over(envelopes, fallbacks, failed)
 
-        # Send what has been buffered behind this batch, or drop the outbox if it is idle.
-        if outbox.waiting:
-            self._flush(outbox)
-        elif not outbox.count:
-            self._outboxes.pop(outbox.node_id, None)
+        # Send what has been buffered behind this batch, or drop the send queue if it is idle.
+        if queue.waiting:
+            self._flush(queue)
+        elif not queue.count:
+            self._send_queues.pop(queue.node_id, None)
         self._confirmed.unpark_all()
 
     def _read_response(self, body: bytes, fallbacks: Sequence[_Fallbacks]) -> set[int]:
@@ -310,19 +310,19 @@ class MessageSender:
                 envelope.topic, envelope.value, receivers, envelope.span, envelope.is_republished
             )
 
-    async def _wait_for_room(self, full: Sequence[_MessageOutbox]) -> None:
-        """Yield to other tasks, and wait up to `WAIT_MAX` for each full outbox to drain."""
+    async def _wait_for_room(self, full: Sequence[_SendQueue]) -> None:
+        """Yield to other tasks, and wait up to `WAIT_MAX` for each full send queue to drain."""
         await trio.lowlevel.checkpoint()
-        for outbox in full:
-            if outbox.is_slow or outbox.count < IN_FLIGHT_MAX:
+        for queue in full:
+            if queue.is_slow or queue.count < IN_FLIGHT_MAX:
                 continue
             with self._clock.timeout(WAIT_MAX) as scope:
-                while outbox.count >= IN_FLIGHT_MAX:
+                while queue.count >= IN_FLIGHT_MAX:
                     await self._confirmed.park()
-            outbox.is_slow = scope.cancelled_caught
+            queue.is_slow = scope.cancelled_caught
 
     async def _finish_sending(self) -> None:
         """Keep the links open for the messages that are still waiting behind an earlier batch."""
         with self._clock.timeout(EXIT_WAIT_MAX):
-            while self._outboxes:
+            while self._send_queues:
                 await self._confirmed.park()

@@ -1,6 +1,6 @@
 """Transient pub/sub, which sends messages directly to the nodes that subscribe to their topic.
 
-    publish ─▶ matching subscriptions (`interest.py`) ─▶ per-node outbox ─▶ call ─▶ handlers
+    publish ─▶ matching subscriptions (`interest.py`) ─▶ per-node send queue ─▶ call ─▶ handlers
                one per group, chosen at random by standing
 
 A message travels to each node once, in an envelope that names all its subscriptions there. The node

@@ -2,16 +2,16 @@
 
 A chord's body must start once, after all parts of its header have finished. Counting the parts
 isn't enough, because a part that runs twice would start the body early. So the counter only hands
-out numbered slots:
+out sequence numbers:
 
     GROUP          its size, and who is starting its body
-    GROUP/slots    the number of slots that have been handed out
+    GROUP/slots    how many numbers have been handed out
     GROUP/1 ...    a part's task ID, position and outcome
 
-A part takes a slot, fills it, and then reads the counter again. Of any parts that finish at the
-same time, the last to read therefore sees all the others. Once there are enough slots, it reads
-them, and counts the distinct task IDs. A repeated part only wastes a slot, and so does one that
-dies before it has filled its own, so every step is safe to repeat.
+A part takes a number, stores itself under it, and then reads the counter again. Of any parts that
+finish at the same time, the last to read therefore sees all the others. Once enough numbers are
+taken, it reads their entries, and counts the distinct task IDs. A repeated part only wastes a
+number, and so does one that dies before it has stored itself, so every step is safe to repeat.
 """
 
 from __future__ import annotations
@@ -193,17 +193,17 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         position = inf if request.group_index is None else request.group_index
         part = _Part(str(request.id), position, outcome)
         counter = f"{group}/slots"
-        slot = with_node(lambda node: self._chords(node, int).incr(counter))
-        with_node(lambda node: self._chords(node, _Part).put(f"{group}/{slot}", part))
+        sequence = with_node(lambda node: self._chords(node, int).incr(counter))
+        with_node(lambda node: self._chords(node, _Part).put(f"{group}/{sequence}", part))
 
         chord = with_node(lambda node: self._chords(node, _Chord).get(group))
         if chord is None or chord.size is None:
             return  # Either the last part hasn't been sent yet, or the chord is over.
         size = chord.size + len(chord.added)
-        slots = with_node(lambda node: self._chords(node, int).get(counter)) or 0
-        if slots < size:
+        issued = with_node(lambda node: self._chords(node, int).get(counter)) or 0
+        if issued < size:
             return
-        keys = [f"{group}/{number}" for number in range(1, slots + 1)]
+        keys = [f"{group}/{number}" for number in range(1, issued + 1)]
         filled = with_node(lambda node: self._chords(node, _Part).get_many(keys))
         parts = {filled[key].id: filled[key] for key in keys if key in filled}
         if len(parts) < size:

@@ -243,7 +243,7 @@ class NearCache:
         self._ring = self._kernel.ring.current()[0]
         self._watches.cache = self
         self._kernel.ring.on_change(self._on_ring_change)
-        self._kernel.state_machines.on_history_replaced(self.clear)
+        self._kernel.state_machines.on_timeline_replaced(self.clear)
 
     def _update_watches(self) -> None:
         """Watch the keys that have been cached, and release those that have been dropped."""

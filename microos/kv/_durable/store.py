@@ -233,7 +233,7 @@ class DurableStore:
         kernel.state_machines.register(self.declared, self._check_names_soon)
         kernel.telemetry.subscribe(BecameLeader, self._check_names_soon)
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
-        kernel.state_machines.on_history_replaced(self._wake_all_watchers)
+        kernel.state_machines.on_timeline_replaced(self._wake_all_watchers)
         kernel.telemetry.metrics.add_source(self._metrics)
         if not kernel.settings.client:
             kernel.shutdown.add_handover("durable buckets", self._keys_at_risk)
@@ -646,7 +646,7 @@ class DurableStore:
         epoch, _ = unpack_position(revision)
         current_epoch, _ = unpack_position(current_revision)
         if epoch != current_epoch:
-            return False  # The revision belongs to another history.
+            return False  # The revision belongs to another timeline.
         if revision > current_revision:
             return False  # It comes from a member that is ahead of this one.
         return revision >= self._forgotten_up_to

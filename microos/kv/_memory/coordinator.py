@@ -33,7 +33,7 @@ from microos.errors import (
 from microos.kv._memory.mirror import KeyMirror
 from microos.ring.core import StoreCore, StoreEffects
 
-HISTORY_REPLACED = (
+TIMELINE_REPLACED = (
     "the cluster's history was replaced while the operation was in flight; retry the operation"
 )
 

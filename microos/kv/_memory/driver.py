@@ -35,7 +35,7 @@ from microos._kernel.writes.combiner import UpdateCombiner
 from microos._kernel.writes.queue import WriteQueue
 from microos.errors import NoQuorumError
 from microos.kv._memory.coordinator import (
-    HISTORY_REPLACED,
+    TIMELINE_REPLACED,
     StoreCoordinator,
     stopped_error,
 )
@@ -215,7 +215,7 @@ class StoreDriver(StoreCoordinator):
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
             kernel.shutdown.add_handover("kv", self._handover_backlog)
             kernel.shutdown.on_stop(partial(wait_for_last_epoch, kernel))
-        kernel.state_machines.on_history_replaced(self._reset)
+        kernel.state_machines.on_timeline_replaced(self._reset)
         kernel.telemetry.add_queues(self._queues)
         kernel.telemetry.add_queues(self.updates.queues)
 
@@ -231,11 +231,11 @@ class StoreDriver(StoreCoordinator):
             self.watches.close()
 
     def _reset(self) -> None:
-        """Empty the store and fail its operations, because the ring's history was replaced."""
+        """Empty the store and fail its operations, because the ring's timeline was replaced."""
         if self._core is None:
             return
-        self._fail_all(HISTORY_REPLACED)
-        if self._in_sync_epoch:  # The new history may reuse the ring epoch's number.
+        self._fail_all(TIMELINE_REPLACED)
+        if self._in_sync_epoch:  # The new timeline may reuse the ring epoch's number.
             self._in_sync_epoch = 0
             self._kernel.members.adverts.set_in_sync_epoch(0)
         self._start()

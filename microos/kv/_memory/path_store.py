@@ -19,7 +19,7 @@ from microos._base.telemetry.span_recorder import SpanRecorder
 from microos._base.timing.alarm import TimerAlarm
 from microos._base.types import NodeId
 from microos._kernel.calls.data_path import DataPath
-from microos.kv._memory.coordinator import HISTORY_REPLACED, StoreCoordinator, stopped_error
+from microos.kv._memory.coordinator import TIMELINE_REPLACED, StoreCoordinator, stopped_error
 from microos.ring.core import LiveMembersChanged, RingChanged, StoreCore
 from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner, Ring
@@ -35,7 +35,7 @@ class StoreStatus(msgspec.Struct, frozen=True):
     """What the node's thread currently knows about the store."""
 
     generation: int
-    """How many times the node has replaced its core, because the cluster's history was replaced."""
+    """How often the node has replaced its core, because the cluster's timeline was replaced."""
     create_core: Callable[[ReplicaOwner, int, Replica | None], StoreCore]
     """Given an identity, the last operation number and `replica`, creates a core for a path."""
     replica: Replica
@@ -83,8 +83,8 @@ class PathStore(StoreCoordinator):
             return
         self._status = status
 
-        is_history_replaced = previous is not None and status.generation != previous.generation
-        if self._core is None or is_history_replaced:
+        is_timeline_replaced = previous is not None and status.generation != previous.generation
+        if self._core is None or is_timeline_replaced:
             core = self._start_new_core(status)
         else:
             core = self._core
@@ -98,7 +98,7 @@ class PathStore(StoreCoordinator):
 
     def _start_new_core(self, status: StoreStatus) -> StoreCore:
         """Switch to an empty core, and fail the operations of the old one, if there is one."""
-        self._fail_all(HISTORY_REPLACED)
+        self._fail_all(TIMELINE_REPLACED)
         # Continue the old core's numbering and the process's clock, so that neither request IDs nor
         # timestamps go back.
         last_operation = 0 if self._core is None else self._core.last_operation

@@ -1,6 +1,6 @@
 """Simulated workers and agents, which run the real `DirectorySharing` and `CompanionLifetime`.
 
-Only what the operating system provides is simulated: a registration is live for as long as its
+Only what the operating system provides is simulated: a process record is live for as long as its
 process runs, and the directory's lock is the one on its `MemoryDisk`.
 """
 
@@ -28,9 +28,9 @@ from microos._hosting.workers.sharing import (
 from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
 from microos._kernel.storage.memory import MemoryDisk
 from microos._kernel.workers.registry import (
+    ProcessRecord,
+    ProcessRecords,
     ProcessRole,
-    Registrations,
-    WorkerRegistration,
     WorkerRegistry,
 )
 from microos._node.internals import features_of
@@ -63,17 +63,17 @@ class SharedDirectory:
         """Stands for the version and the settings of the workers that start from now on."""
         self.inheritance = ""
         """Stands for their release."""
-        self.starter: WorkerRegistration | None = None
+        self.starter: ProcessRecord | None = None
         """The worker that has started the latest agent."""
         self.pids = count(1)
-        self.registrations: dict[Path, WorkerRegistration] = {}
+        self.records: dict[Path, ProcessRecord] = {}
         self.live: dict[Path, None] = {}
 
     def reboot(self) -> None:
-        """Make the registrations of the workers, which have all died, prove nothing any longer."""
+        """Make the records of the workers, which have all died, prove nothing any longer."""
         assert not self.live
-        for path, registration in self.registrations.items():
-            self.registrations[path] = replace(registration, boots=())
+        for path, record in self.records.items():
+            self.records[path] = replace(record, boots=())
 
 
 class SimulatedWorker(WorkerRegistry):
@@ -83,7 +83,7 @@ class SimulatedWorker(WorkerRegistry):
         self, shared: SharedDirectory, machine: NodeMachine, role: ProcessRole = "worker"
     ) -> None:
         origin = shared.starter if role == "agent" and shared.starter else shared
-        own = WorkerRegistration(
+        own = ProcessRecord(
             pid=next(shared.pids),
             network="",
             cluster="",
@@ -193,25 +193,25 @@ class SimulatedWorker(WorkerRegistry):
 
     # The `WorkerRegistry` interface.
 
-    async def read(self) -> Registrations:
+    async def read(self) -> ProcessRecords:
         await trio.lowlevel.checkpoint()
         self._require_running()
-        others = Registrations([], {})
-        for path, registration in self._shared.registrations.items():
+        others = ProcessRecords([], {})
+        for path, record in self._shared.records.items():
             if path not in self._shared.live:
-                others.ended[path] = registration
+                others.ended[path] = record
             elif path != self._path:
-                others.live.append(registration)
+                others.live.append(record)
         return others
 
     async def remove(self, path: Path) -> None:
         self._require_running()
-        self._shared.registrations.pop(path, None)
+        self._shared.records.pop(path, None)
 
     def is_server_running(self, server: str) -> bool:
         return True
 
     async def _store(self) -> None:
         self._require_running()
-        self._shared.registrations[self._path] = self.own
+        self._shared.records[self._path] = self.own
         self._shared.live[self._path] = None

@@ -1210,7 +1210,7 @@ PLANTED_BUGS = (
         name="lets-a-cancelled-attempt-run-on",
         breaks="A worker ignores the cancellation of a task that is running.",
         module="microos.task._worker",
-        text='registration.attempts[assignment.fence].stop("the task was cancelled")',
+        text='state.attempts[assignment.fence].stop("the task was cancelled")',
         replacement="pass",
         scenario="tasks",
         violates=("liveness task.stopped",),
@@ -1373,7 +1373,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="runs-a-task-that-it-should-hand-back",
         breaks="A task that has waited too long for a child starts without one being free.",
-        module="microos.task._slots",
+        module="microos.task._permits",
         text="return request.has_slot",
         replacement="return True",
         scenario="tests/unit/task/test_assigning_ahead.py::"
@@ -1382,7 +1382,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="keeps-tasks-behind-a-slow-one",
         breaks="Tasks that were assigned ahead wait for a stuck worker while another is free.",
-        module="microos.task._slots",
+        module="microos.task._permits",
         text="timeout(WAIT_MAX)",
         replacement="timeout(1000)",
         scenario="tests/unit/task/test_assigning_ahead.py::"

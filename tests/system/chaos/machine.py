@@ -99,7 +99,7 @@ class Machine:
 
     async def start(self) -> None:
         """Start the workers that aren't running, with whatever data is on the disk."""
-        # A worker can join its siblings only if it can write its registration.
+        # A worker can join its siblings only if it can write its record.
         while self._ballasts and len(self.workers) > 1:  # noqa: ASYNC110
             await trio.sleep(0.1)
         for worker in self.workers:

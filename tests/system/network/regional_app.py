@@ -13,7 +13,7 @@ from tests.system.network import app
 
 REGION = os.environ.get("MICROOS_RING__ZONE", "").partition("/")[0]
 
-TASK_SLOTS = 2
+TASK_CONCURRENCY = 2
 
 atlas = microos.Service("atlas")
 
@@ -42,7 +42,7 @@ async def locate_later() -> tuple[str, int]:
     return await locate(), microos.current_task().attempt
 
 
-@atlas.task(concurrency=TASK_SLOTS)
+@atlas.task(concurrency=TASK_CONCURRENCY)
 async def occupy() -> None:
     occupants.add(microos.current_task().id)
     await released.wait()

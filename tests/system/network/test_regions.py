@@ -21,7 +21,7 @@ from tests.system.chaos.isolation import TRIAL, reason_to_skip
 from tests.system.network import regional_app, wan
 from tests.system.network.deployment import PROGRAMS, App, eventually
 from tests.system.network.hosts import Host, Lan, open_lan
-from tests.system.network.regional_app import TASK_SLOTS
+from tests.system.network.regional_app import TASK_CONCURRENCY
 
 pytestmark = pytest.mark.system
 
@@ -159,10 +159,10 @@ def check_overflow(home: Region, others: list[Region]) -> None:
     def occupied() -> tuple[int, int]:
         return home.server.ask("occupied"), sum(each.server.ask("occupied") for each in others)
 
-    home.caller.ask("occupy", TASK_SLOTS)
-    eventually(lambda: occupied() == (TASK_SLOTS, 0), "tasks fill their own region")
+    home.caller.ask("occupy", TASK_CONCURRENCY)
+    eventually(lambda: occupied() == (TASK_CONCURRENCY, 0), "tasks fill their own region")
     home.caller.ask("occupy", 3)
-    eventually(lambda: occupied() == (TASK_SLOTS, 3), "further tasks spill over")
+    eventually(lambda: occupied() == (TASK_CONCURRENCY, 3), "further tasks spill over")
     for region in (home, *others):
         region.server.ask("release")
 

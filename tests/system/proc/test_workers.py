@@ -423,7 +423,7 @@ def test_only_the_exit_of_a_worker_of_this_very_directory_frees_its_locks(machin
     def is_held_after_cleanup(directory: str) -> bool:
         settings = microos.Settings.local(data_dir=machine.path / directory)
         with blocking.open(microos.Service("stock"), settings=settings) as node:
-            # The member has cleaned up once the registration of an earlier node is gone.
+            # The member has cleaned up once the process record of an earlier node is gone.
             workers = machine.path / directory / "workers"
             eventually(lambda: len([*workers.glob(f"{os.getpid()}-*")]) == 1, "it has cleaned up")
             node.config.set("marker", 1)

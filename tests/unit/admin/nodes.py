@@ -469,7 +469,7 @@ class FakeNode:
     def statistics(self) -> NodeStatistics:
         numbers = dict.fromkeys(NodeStatistics.__struct_fields__, 0)
         words = dict.fromkeys(("node", "name", "address", "cluster", "reason", "storage"), "x")
-        queue = QueueStatistics("outbox", 1, limits.LINK_OUTBOX_FRAMES, "reject", 0)
+        queue = QueueStatistics("outbox", 1, limits.LINK_QUEUE_FRAMES, "reject", 0)
         special = {
             "ready": True,
             "role": "leader",

@@ -18,6 +18,7 @@ from microos._base.encoding.codec import encode
 from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
 from microos._base.types import Address, BootId, NodeId
 from microos.gossip.core import Gossip
+from microos.gossip.effects import DialRequest, GossipEffects
 from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState
 from microos.gossip.messages import (
     DialCompleted,
@@ -27,7 +28,6 @@ from microos.gossip.messages import (
     decode_datagram,
     decode_link,
 )
-from microos.gossip.outbox import DialRequest, GossipEffects
 from microos.settings import GossipSettings
 from tests.support.seeds import current_seed
 

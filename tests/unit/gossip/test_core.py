@@ -11,6 +11,7 @@ from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.errors import LimitError, RejectedError
 from microos.gossip import diagnostics
 from microos.gossip.core import Gossip
+from microos.gossip.effects import GossipEffects
 from microos.gossip.members import GossipMember, LocalMember, MemberFile, MemberState, SavedMember
 from microos.gossip.messages import (
     AliveUpdate,
@@ -35,7 +36,6 @@ from microos.gossip.messages import (
     UserState,
     decode_datagram,
 )
-from microos.gossip.outbox import GossipEffects
 from microos.gossip.reconnect import JoinOutcome
 from microos.gossip.records import record_hash
 from microos.settings import GossipSettings

@@ -272,7 +272,7 @@ def test_a_publisher_continues_after_a_malformed_confirmation() -> None:
             for number in range(3):
                 assert await publisher.publish("news", number) == 1
             await cluster.sleep(1.0)
-            assert not publisher._features.messages._sender._outboxes
+            assert not publisher._features.messages._sender._send_queues
         assert not [
             diagnostic
             for diagnostic in cluster.notes

@@ -93,12 +93,12 @@ def test_a_child_frees_the_variables_of_a_failed_task_without_the_collector() ->
         assert node.tasks.enqueue(jobs.count_documents).result(timeout=PATIENCE) == (0, False)
 
 
-def test_a_child_keeps_the_registration_of_its_parent_locked(tmp_path: Path) -> None:
+def test_a_child_keeps_the_process_record_of_its_parent_locked(tmp_path: Path) -> None:
     settings = Settings.local(data_dir=tmp_path, task={"processes": 1})
     with blocking.open(jobs.service, settings=settings) as node:
-        (registration,) = (tmp_path / WORKERS_DIRECTORY).iterdir()
+        (record,) = (tmp_path / WORKERS_DIRECTORY).iterdir()
 
-        handle = node.tasks.enqueue(jobs.has_open, str(registration))
+        handle = node.tasks.enqueue(jobs.has_open, str(record))
 
         # The lock lasts for as long as any process has the inherited descriptor open.
         assert handle.result(timeout=PATIENCE)

@@ -32,7 +32,7 @@ def test_outcomes_that_are_reported_one_at_a_time_never_wait() -> None:
             operation = FinishAttempt("t", "mailer.send", fence, AttemptOutcome("succeeded"))
             committed = trio.Event()
             reported_at = cluster.now
-            reporter.add(OutcomeReport(operation, kernel.state_machines.history, committed.set))
+            reporter.add(OutcomeReport(operation, kernel.state_machines.timeline, committed.set))
             await committed.wait()
 
             assert cluster.now - reported_at == pytest.approx(commit_duration, rel=0.2)
@@ -55,17 +55,19 @@ def test_attempts_stay_in_step_although_they_take_longer_than_a_commit() -> None
         reporter = OutcomeReporter(kernel, commit, rejections.append)
         kernel.tasks.spawn(reporter.run)
 
-        async def use_slot(duration: float) -> None:
+        async def use_permit(duration: float) -> None:
             for fence in range(1, 21):
                 await trio.sleep(duration)
                 operation = FinishAttempt("t", "mailer.send", fence, AttemptOutcome("succeeded"))
                 committed = trio.Event()
-                reporter.add(OutcomeReport(operation, kernel.state_machines.history, committed.set))
+                reporter.add(
+                    OutcomeReport(operation, kernel.state_machines.timeline, committed.set)
+                )
                 await committed.wait()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(use_slot, 1.5 * commit_duration)
-            nursery.start_soon(use_slot, 2.2 * commit_duration)
+            nursery.start_soon(use_permit, 1.5 * commit_duration)
+            nursery.start_soon(use_permit, 2.2 * commit_duration)
 
     run_cluster(scenario, 1)
 

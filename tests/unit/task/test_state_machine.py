@@ -153,7 +153,7 @@ def test_a_late_report_counts_only_if_no_newer_attempt_has_started(driver: Drive
     assert (driver["moved"].state, driver["waiting"].state) == ("running", "succeeded")
 
 
-def test_a_pause_returns_unaccepted_tasks_and_cannot_undo_a_later_registration(
+def test_a_pause_returns_unaccepted_tasks_and_cannot_undo_a_later_spec(
     driver: Driver,
 ) -> None:
     function = FunctionSpec(NAME, concurrency=2)

@@ -289,7 +289,7 @@ def test_a_stopping_node_hands_over_traces_in_two_ways_concurrently() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster[0].traces._leave)
             await cluster.sleep(0.0001)  # The primary hasn't responded yet.
-            cluster[0].traces._outbox.send()
+            cluster[0].traces._span_sender.send()
         await trio.sleep(4.0)
         cluster.crash(0)  # It holds the traces in memory too.
 

@@ -59,10 +59,10 @@ from microos._kernel.consensus.feed.protocol import (
     CommitRequest,
     CommitResponse,
     FeedEntries,
-    FeedHistoryReplaced,
     FeedRequest,
     FeedResponse,
     FeedSnapshotChunk,
+    FeedTimelineReplaced,
     decode_commit_response,
     decode_index,
     decode_vacancy,
@@ -580,7 +580,7 @@ class ClientGroup:
             reply = await self._calls.attempt(member, FRESHNESS, b"", deadline)
             index = decode_index(reply.body)
             # The origin's number lags behind the registry's until the new snapshot is loaded.
-            if await self._wait_applied_or_fail_over(index, deadline, self._origin.history):
+            if await self._wait_applied_or_fail_over(index, deadline, self._origin.timeline):
                 self.freshness.confirm(started)
                 return True
             raise UnavailableError("the state stream from the member is lagging")
@@ -663,8 +663,8 @@ class ClientGroup:
             self._check_cluster_version()
             self.stream.message_at = self._clock.now()
             match message:
-                case FeedHistoryReplaced():
-                    self._abandon_history(message)
+                case FeedTimelineReplaced():
+                    self._abandon_timeline(message)
                     self._report_applied()
                 case FeedSnapshotChunk(is_last=False):
                     self._add_chunk(feed.snapshot, message.data)
@@ -761,7 +761,7 @@ class ClientGroup:
         self._visible_index = Index(0) if self._needs_snapshot else self.state_machines.applied
         self._applied_moved.unpark_all()
 
-    def _abandon_history(self, notice: FeedHistoryReplaced) -> None:
+    def _abandon_timeline(self, notice: FeedTimelineReplaced) -> None:
         """Stop relying on the state. The leases can't wait for the snapshot, which may be large."""
         self._needs_snapshot = True
         self.source = None
@@ -828,7 +828,7 @@ class ClientGroup:
         while True:
             started = self._clock.now()
             # An index only has a meaning within one history, so note which one we ask about.
-            history_number = self._registry.history
+            history_number = self._registry.timeline
             try:
                 index = decode_index(await self._request_read_index(deadline))
             except (UnavailableError, UncertainError) as error:
@@ -841,7 +841,7 @@ class ClientGroup:
                 if await self._wait_applied_or_fail_over(index, deadline, history_number):
                     self.freshness.confirm(started)
                     return index
-                is_history_replaced = history_number != self._registry.history
+                is_history_replaced = history_number != self._registry.timeline
                 if not is_history_replaced:
                     raise NoQuorumError(
                         "timed out waiting for this node to catch up with the cluster state"
@@ -882,7 +882,7 @@ class ClientGroup:
         """Wait until an entry is visible to local reads, and replace a stream that can't bring it.
 
         Args:
-            history_number: The value of `StateMachineRegistry.history` that `index` belongs to.
+            history_number: The value of `StateMachineRegistry.timeline` that `index` belongs to.
 
         Returns:
             False if the deadline expires, that history is replaced, or this node becomes a member.
@@ -893,7 +893,7 @@ class ClientGroup:
         wake_at = min(deadline, self._clock.now() + self.stream.timeout)
 
         while self.state_machines.applied < index:
-            if self._has_become_member or history_number != self._registry.history:
+            if self._has_become_member or history_number != self._registry.timeline:
                 return False
 
             with self._clock.timeout_at(wake_at) as timeout:
@@ -904,7 +904,7 @@ class ClientGroup:
                 if not self.stream.is_receiving:
                     original_scope.cancel()  # The member is lagging, so fail over to another.
                 wake_at = deadline  # Each wait causes at most one failover.
-        return history_number == self._registry.history
+        return history_number == self._registry.timeline
 
     # Committing. These methods run in the sender's thread, which may not be the node's. They only
     # read the stream's state, and leave any changes to `call_in_node`.
@@ -920,14 +920,14 @@ class ClientGroup:
         commit.stream_scope = self._stream_scope
         commit.piggyback = self._piggyback
 
-        if batch.history != self._registry.history:
+        if batch.timeline != self._registry.timeline:
             uses_session = bool(batch.commands[0].session)
             if uses_session:
                 # The new history may have given the session's ID to another session.
                 error = _replaced_after_sending() if commit.is_sent else abandoned_error()
                 batch.finish(error)
                 return
-            batch.history = self._registry.history  # Opening a session is safe in any history.
+            batch.timeline = self._registry.timeline  # Opening a session is safe in any history.
         if member is None:
             self._retry(commit)
             return
@@ -1021,16 +1021,18 @@ class ClientGroup:
         if response.entries and not batch.is_on_path:
             commit.piggyback(response.entries)
         is_visible = self._visible_index >= response.index
-        if is_visible and batch.history == self._registry.history:
+        if is_visible and batch.timeline == self._registry.timeline:
             batch.finish(response.results)
         else:
             batch.call_in_node(partial(self._spawn_wait, batch, response))
 
     def _spawn_wait(self, batch: CommandBatch, response: CommitResponse) -> None:
         async def finish_when_applied() -> None:
-            if await self._wait_applied_or_fail_over(response.index, batch.deadline, batch.history):
+            if await self._wait_applied_or_fail_over(
+                response.index, batch.deadline, batch.timeline
+            ):
                 batch.finish_from_node(response.results)
-            elif batch.history != self._registry.history:
+            elif batch.timeline != self._registry.timeline:
                 batch.finish_from_node(_replaced_after_sending())
             else:
                 batch.finish_from_node(

@@ -1,4 +1,4 @@
-"""Tracks which cluster, and which of its histories, a client's or observer's state came from."""
+"""Tracks which cluster, and which of its timelines, a client's or observer's state came from."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import pack_position
-from microos._kernel.consensus.feed.protocol import FeedHistoryReplaced
+from microos._kernel.consensus.feed.protocol import FeedTimelineReplaced
 from microos._kernel.consensus.parts import GroupParts
 from microos.raft.composite import CompositeStateMachine
 
@@ -24,11 +24,11 @@ class StateOrigin:
         self._on_cluster = on_cluster
         self.cluster = b""
         """The cluster's ID, or empty until there is a state."""
-        self.history = parts.state_machines.history
-        """The value of `StateMachineRegistry.history` that the state belongs to."""
+        self.timeline = parts.state_machines.timeline
+        """The value of `StateMachineRegistry.timeline` that the state belongs to."""
         self._is_pinned = False
-        self._notice: FeedHistoryReplaced | None = None
-        """The notice that the history was replaced, until the new state has been loaded."""
+        self._notice: FeedTimelineReplaced | None = None
+        """The notice that the timeline was replaced, until the new state has been loaded."""
 
     def pin(self) -> None:
         """Reject the members of other clusters."""
@@ -42,8 +42,8 @@ class StateOrigin:
             self._is_pinned = False
             self._on_cluster(b"")
 
-    def abandon(self, notice: FeedHistoryReplaced, state_machines: CompositeStateMachine) -> bool:
-        """Record and log that the state's history was replaced. Return whether that is news.
+    def abandon(self, notice: FeedTimelineReplaced, state_machines: CompositeStateMachine) -> bool:
+        """Record and log that the state's timeline was replaced. Return whether that is news.
 
         A notice is repeated if a stream ends before its snapshot is complete.
         """
@@ -53,14 +53,14 @@ class StateOrigin:
 
         if notice.cluster != self.cluster:
             reason = "the members have formed a new cluster"
-            self._count_new_history(notice)
+            self._count_new_timeline(notice)
         elif notice.epoch > state_machines.epoch:
-            # A later epoch doesn't count as a new history, because it reuses no session IDs or
+            # A later epoch doesn't count as a new timeline, because it reuses no session IDs or
             # revisions, and it must leave the in-memory store intact.
             reason = "the cluster was recovered, or restored from a backup"
         else:
             reason = "the voters have lost committed entries, as when a volume snapshot is restored"
-            self._count_new_history(notice)
+            self._count_new_timeline(notice)
 
         log_event(
             self._telemetry.emit,
@@ -71,18 +71,18 @@ class StateOrigin:
         )
         return True
 
-    def _count_new_history(self, notice: FeedHistoryReplaced) -> None:
+    def _count_new_timeline(self, notice: FeedTimelineReplaced) -> None:
         """Invalidate what the features have derived from the old state. `loaded` tells them."""
-        self._registry.history += 1
+        self._registry.timeline += 1
         self._registry.forked_at = pack_position(notice.epoch, notice.forked_at)
 
     def loaded(self, cluster: bytes) -> None:
-        """Record that a snapshot was loaded, and tell the features if it began a new history."""
+        """Record that a snapshot was loaded, and tell the features if it began a new timeline."""
         if cluster != self.cluster:
             self.cluster = cluster
             self._is_pinned = False
         self.pin()
         self._notice = None
-        if self.history != self._registry.history:
-            self.history = self._registry.history
-            self._registry.history_replaced()
+        if self.timeline != self._registry.timeline:
+            self.timeline = self._registry.timeline
+            self._registry.timeline_replaced()

@@ -50,7 +50,7 @@ def is_copy(state: CompositeStateMachine, node_id: NodeId) -> bool:
     """Return whether a member has applied everything that was committed before it joined.
 
     Having a log proves nothing, because a new member's is empty, or holds only the beginning of the
-    history. A founder is listed from the start, but knows nothing until it has heard from a leader.
+    timeline. A founder is listed from the start, but knows nothing until it hears from a leader.
     """
     return bool(state.leader_periods) and node_id in state.configuration.members()
 

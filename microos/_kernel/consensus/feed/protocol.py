@@ -26,7 +26,7 @@ BARRIER = "microos.barrier"
 """The endpoint that returns a read index, which covers everything committed so far."""
 
 IS_REPLACED = "microos.replaced"
-"""The endpoint that returns whether a `FeedRequest`'s position belongs to a replaced history."""
+"""The endpoint that returns whether a `FeedRequest`'s position belongs to a replaced timeline."""
 
 FRESHNESS = "microos.freshness"
 """Like `BARRIER`, but ignores routine entries, and reuses a confirmation for `CONFIRMATION_AGE`."""
@@ -60,9 +60,9 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
     A node requests this after it has been added to the Raft group.
     """
     leader_period: LeaderPeriod | None = None
-    """The leader period that `index` belongs to, which identifies the client's history."""
+    """The leader period that `index` belongs to, which identifies the client's timeline."""
     needs_snapshot: bool = False
-    """Whether the client's state is unusable. Its position then only identifies its history."""
+    """Whether the client's state is unusable. Its position then only identifies its timeline."""
     wants_last_known: bool = False
     """Whether to send only a snapshot, even without a quorum (`last_known.py`)."""
 
@@ -93,13 +93,13 @@ class FeedEntries(msgspec.Struct, frozen=True, array_like=True, tag=2):
     entries: tuple[RaftEntry, ...]
 
 
-class FeedHistoryReplaced(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class FeedTimelineReplaced(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Opens a stream whose state doesn't continue the client's. A snapshot follows."""
 
     cluster: _Cluster
     epoch: Annotated[int, msgspec.Meta(ge=1, lt=1 << 25)]
     forked_at: Annotated[Index, msgspec.Meta(ge=0, lt=1 << INDEX_BITS)]
-    """The first index at which the two histories differ, as far as the member can tell."""
+    """The first index at which the two timelines differ, as far as the member can tell."""
 
 
 class CommitRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -123,7 +123,7 @@ class CommitResponse(msgspec.Struct, frozen=True, array_like=True):
     """The entries that follow `CommitRequest.applied`. The stream may repeat them."""
 
 
-FeedResponse = FeedSnapshotChunk | FeedEntries | FeedHistoryReplaced
+FeedResponse = FeedSnapshotChunk | FeedEntries | FeedTimelineReplaced
 decode_commit_request: Decoder[CommitRequest] = Decoder(CommitRequest)
 decode_commit_response: Decoder[CommitResponse] = Decoder(CommitResponse)
 decode_feed_request: Decoder[FeedRequest] = Decoder(FeedRequest)

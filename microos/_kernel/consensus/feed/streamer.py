@@ -14,8 +14,8 @@ command or read barrier from the stream's follower, or a lock that it gains or l
 Compaction spares the entries that an open stream has yet to send, up to `raft.catch_up_bytes`, so
 a follower on a slow link needs only one snapshot.
 
-A stream resumes at the follower's position only if that position is part of this member's history
-(`raft/lineage.py`). Otherwise it starts with `FeedHistoryReplaced`, which ends the follower's
+A stream resumes at the follower's position only if that position is part of this member's timeline
+(`raft/lineage.py`). Otherwise it starts with `FeedTimelineReplaced`, which ends the follower's
 leases, so a member must have a majority's confirmation before it says so.
 """
 
@@ -49,10 +49,10 @@ from microos._kernel.consensus.feed.protocol import (
     VACANCY,
     CommitResponse,
     FeedEntries,
-    FeedHistoryReplaced,
     FeedRequest,
     FeedResponse,
     FeedSnapshotChunk,
+    FeedTimelineReplaced,
     decode_commit_request,
     decode_feed_request,
 )
@@ -289,7 +289,7 @@ class StateStreamer:
     async def _is_replaced(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         follow = decode_feed_request(call.body)
-        notice = await self._check_history(group, follow)
+        notice = await self._check_timeline(group, follow)
         # Members have their own way into another epoch (`_kernel/formation/epochs.py`).
         return encode(notice is not None and notice.epoch == follow.epoch)
 
@@ -326,10 +326,10 @@ class StateStreamer:
             # The joining node's Raft log must include any entries that it previously acknowledged.
             await group.barrier(self._clock.now() + self._failover_timeout)
 
-        notice = await self._check_history(group, request)
+        notice = await self._check_timeline(group, request)
         with self._open_stream():
             if notice is not None:
-                # The follower's history has been replaced, so it must start over.
+                # The follower's timeline has been replaced, so it must start over.
                 await results.send(encode(notice))
                 await self._keep_streaming(group, call.caller, results, NO_POSITION)
             elif request.needs_all:
@@ -369,10 +369,10 @@ class StateStreamer:
             if self._progress.get(follower) is stream:
                 del self._progress[follower]
 
-    async def _check_history(
+    async def _check_timeline(
         self, group: MemberGroup, follower: FeedRequest
-    ) -> FeedHistoryReplaced | None:
-        """Return the notice for a follower whose history has been replaced, or else None.
+    ) -> FeedTimelineReplaced | None:
+        """Return the notice for a follower whose timeline has been replaced, or else None.
 
         Raises:
             UnavailableError: If this member can't tell, because it may be the one that is behind.
@@ -392,15 +392,15 @@ class StateStreamer:
 
         if follower.cluster != cluster:
             # Two clusters have no entries in common.
-            return FeedHistoryReplaced(cluster, state_machines.epoch, forked_at=Index(1))
+            return FeedTimelineReplaced(cluster, state_machines.epoch, forked_at=Index(1))
 
         # The voters of an epoch that has just ended still form a majority for a moment, so the
-        # barrier doesn't rule out that the follower is the one with the newer history.
+        # barrier doesn't rule out that the follower is the one with the newer timeline.
         ours = InitialCluster(cluster, state_machines.epoch)
         if follower.epoch > state_machines.epoch and self._in_later_epoch(ours):
             raise UnavailableError("this member has yet to join the client's cluster epoch")
         forked_at = first_replaced(state_machines.leader_periods, follower.leader_period)
-        return FeedHistoryReplaced(cluster, state_machines.epoch, forked_at)
+        return FeedTimelineReplaced(cluster, state_machines.epoch, forked_at)
 
     def _includes(self, state_machines: CompositeStateMachine, follow: FeedRequest) -> bool:
         """Return whether this member has applied the same entries as a follower, if not more."""
@@ -548,10 +548,10 @@ async def _send_and_end(chunks: Iterator[FeedSnapshotChunk], results: ItemSender
 
 
 def _resume_position(state_machines: CompositeStateMachine, request: FeedRequest) -> Index:
-    """Return where the stream starts for a follower whose history isn't known to be replaced."""
+    """Return where the stream starts for a follower whose timeline isn't known to be replaced."""
     if request.needs_snapshot:
         return NO_POSITION
     if leader_period_at(state_machines.leader_periods, request.index) is None:
-        # The position is older than every known leader period, so it may be in another history.
+        # The position is older than every known leader period, so it may be in another timeline.
         return NO_POSITION
     return request.index

@@ -182,7 +182,7 @@ class MemberGroup:
         """Return whether this node's entry at a read index came from the leader's process.
 
         If the voters' disks were rolled back, a learner has long applied any read index that their
-        leader returns, but in the abandoned history. Until it notices (`roles/`), it must not
+        leader returns, but in the abandoned timeline. Until it notices (`roles/`), it must not
         serve reads. The result is also false for a moment if the leader has just changed.
         """
         if self._node not in self.state_machines.configuration.learners:

@@ -23,8 +23,8 @@ class CommandBatch(msgspec.Struct, eq=False):
 
     commands: list[LogCommand]
     deadline: float
-    history: int
-    """The value of `StateMachineRegistry.history` in which the session's ID is meaningful."""
+    timeline: int
+    """The value of `StateMachineRegistry.timeline` in which the session's ID is meaningful."""
     calls: CallDriver
     """The driver of the sender's thread."""
     is_on_path: bool

@@ -255,7 +255,7 @@ class SessionManager:
                     ttl=ttl,
                     deadline=self._local_expiry(sent_at, ttl),
                     now=self._clock.now,
-                    history=self._registry.history,
+                    timeline=self._registry.timeline,
                     suspended=self._suspended if kind == "outlasts_suspension" else None,
                 )
             case CommandRejected() as rejection:
@@ -283,7 +283,7 @@ class SessionManager:
         self, boots: Collection[BootId], own: NodeSession, deadline: float
     ) -> None:
         """Close the sessions of exited processes, with a command in the session `own`."""
-        # The IDs are looked up only once `own` exists. If the history is replaced from here on,
+        # The IDs are looked up only once `own` exists. If the timeline is replaced from here on,
         # they may come to mean other sessions, but `own` then can't be used either.
         command = encode(CloseSessions(self.left_by(boots)))
         result = decode_system_result(await self.sender.submit(SYSTEM, command, own, deadline))
@@ -293,9 +293,9 @@ class SessionManager:
     def is_in_log(self, session: NodeSession) -> bool:
         """Return whether the replicated state still has one of this node's sessions."""
         info = self._state_machines.sessions().get(session.id)
-        # If the history has been replaced, the ID may now belong to an unrelated session.
-        is_same_history = session.history == self._registry.history
-        return is_same_history and info is not None and info.boot == self._boot
+        # If the timeline has been replaced, the ID may now belong to an unrelated session.
+        is_same_timeline = session.timeline == self._registry.timeline
+        return is_same_timeline and info is not None and info.boot == self._boot
 
     def _local_expiry(self, sent: float, ttl: float) -> float:
         return sent + self._timeouts.lease(ttl)

@@ -179,9 +179,9 @@ class CommandSender:
     def _flush(self, queue: _SessionQueue) -> None:
         """Send as many of a session's queued commands as its window allows."""
         session = queue.session
-        history = self._registry.history
-        if session is not None and session.history != history:
-            # The new history may have given the session's ID to another session.
+        timeline = self._registry.timeline
+        if session is not None and session.timeline != timeline:
+            # The new timeline may have given the session's ID to another session.
             self._fail_waiting(queue, abandoned_error())
             return
 
@@ -190,7 +190,7 @@ class CommandSender:
             batch = CommandBatch(
                 commands=_assign_sequences(commands, session),
                 deadline=commands[0].deadline,
-                history=history,
+                timeline=timeline,
                 calls=self._calls,
                 is_on_path=self._is_on_path,
                 done=self._ended,
@@ -252,9 +252,9 @@ class CommandSender:
         if (
             has_role_changed
             and isinstance(outcome, UnavailableError | UncertainError)
-            # In a new history, the session's ID may belong to another session, in whose name a
+            # In a new timeline, the session's ID may belong to another session, in whose name a
             # retry would commit.
-            and batch.history == self._registry.history
+            and batch.timeline == self._registry.timeline
         ):
             # Try again through the new group, which is safe because commands are deduplicated.
             if isinstance(outcome, UncertainError):

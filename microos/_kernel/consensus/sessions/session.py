@@ -14,7 +14,7 @@ from microos.errors import NoQuorumError
 SessionKind = Literal["plain", "detached", "outlasts_suspension"]
 """For `detached`, see `SessionInfo`, and for `outlasts_suspension`, see `driver.py`."""
 
-HISTORY_REPLACED = "history_replaced"
+TIMELINE_REPLACED = "history_replaced"
 """The reason of the error that `abandoned_error` returns."""
 
 LAG_MAX = limits.SESSION_WINDOW - limits.SESSION_STRAGGLERS_MAX
@@ -22,11 +22,11 @@ LAG_MAX = limits.SESSION_WINDOW - limits.SESSION_STRAGGLERS_MAX
 
 
 def abandoned_error() -> NoQuorumError:
-    """Return the error for a command whose session was opened in a replaced history."""
+    """Return the error for a command whose session was opened in a replaced timeline."""
     return NoQuorumError(
         "the command was not sent: the cluster's history was replaced, which ended the command's "
         "session; try again",
-        reason=HISTORY_REPLACED,
+        reason=TIMELINE_REPLACED,
     )
 
 
@@ -44,12 +44,12 @@ class NodeSession:
         ttl: float,
         deadline: float,
         now: Callable[[], float],
-        history: int = 0,
+        timeline: int = 0,
         suspended: Callable[[], float] | None = None,
     ) -> None:
         self.id = id
-        self.history = history
-        """The value of `StateMachineRegistry.history` in which `id` is meaningful."""
+        self.timeline = timeline
+        """The value of `StateMachineRegistry.timeline` in which `id` is meaningful."""
         self.ttl = ttl
         self.deadline = deadline
         """The time on the node's clock until which the session is guaranteed to be valid."""

@@ -46,9 +46,9 @@ class WorkerChecker:
 
     def exited(self, directory: SharedDirectory) -> None:
         """Record that a worker of `directory` has just exited."""
-        for path, registration in directory.registrations.items():
+        for path, record in directory.records.items():
             if path not in directory.live:
-                self._exited |= dict.fromkeys(registration.boots, directory)
+                self._exited |= dict.fromkeys(record.boots, directory)
 
     def rebooted(self, directory: SharedDirectory) -> None:
         """Record that a directory can no longer prove that its earlier workers have exited."""
@@ -61,9 +61,9 @@ class WorkerChecker:
         if left:
             self._fail("sessions", f"the sessions {left} outlive their workers")
         for directory in directories:
-            if not any(directory.registrations[path].is_member for path in directory.live):
+            if not any(directory.records[path].is_member for path in directory.live):
                 self._fail("member", f"no process runs the member of {directory.path}")
-            stale = [str(path) for path in directory.registrations if path not in directory.live]
+            stale = [str(path) for path in directory.records if path not in directory.live]
             if stale:
                 self._fail("retired", f"{stale} are still registered")
 

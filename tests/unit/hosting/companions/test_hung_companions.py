@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from microos._base.process import platform
 from microos._hosting.companions import companion
-from microos._kernel.workers.registry import WorkerRegistration
+from microos._kernel.workers.registry import ProcessRecord
 
-RUNNER = WorkerRegistration(2, "", "", (), (), role="runner", server="old")
+RUNNER = ProcessRecord(2, "", "", (), (), role="runner", server="old")
 
 
 @pytest.mark.parametrize(

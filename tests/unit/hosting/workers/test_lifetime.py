@@ -9,22 +9,22 @@ from msgspec.structs import replace
 from microos import Settings
 from microos._base.timing.clock import SystemClock
 from microos._hosting.workers.lifetime import CompanionLifetime
-from microos._kernel.workers.registry import Registrations, WorkerRegistration
+from microos._kernel.workers.registry import ProcessRecord, ProcessRecords
 
-WORKER = WorkerRegistration(
+WORKER = ProcessRecord(
     2, "", "", (), (), server="old", is_supervised=True, is_web=True, ends_with_server=True
 )
 LAST_WORKER = replace(WORKER, phase="dismissing", grace_used=10.0)
 
 
-async def watch(*others: WorkerRegistration) -> tuple[str, Any]:
+async def watch(*others: ProcessRecord) -> tuple[str, Any]:
     """Return why a companion has stopped, if it has, and its node's shutdown sequence."""
     kernel = Mock(settings=Settings())
     kernel.runtime.clock = SystemClock()
     kernel.members.all.return_value = []
     kernel.shutdown.grace_period = 25.0
     registry = AsyncMock(own=replace(WORKER, role="runner"), is_server_running=lambda _: True)
-    registry.read.return_value = Registrations(list(others), {})
+    registry.read.return_value = ProcessRecords(list(others), {})
     reason = ""
     with trio.move_on_after(30):
         async with trio.open_nursery() as nursery:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from microos import Settings
-from microos._kernel.workers.registry import Registrations
+from microos._kernel.workers.registry import ProcessRecords
 from microos.testing._sim.clock import NodeClock
 from microos.testing._sim.workers import SimulatedWorker
 from tests.support.simulator.scenario import Cluster
@@ -29,7 +29,7 @@ def test_an_idle_minute_stays_within_its_budget(monkeypatch: pytest.MonkeyPatch)
 
         return call_at(clock, at, fire)
 
-    async def count_read(worker: SimulatedWorker) -> Registrations:
+    async def count_read(worker: SimulatedWorker) -> ProcessRecords:
         readers.append(worker)
         return await read(worker)
 
@@ -64,7 +64,7 @@ def test_an_idle_site_notices_crashes_and_its_servers_stop_at_once() -> None:
 
         await cluster.sleep(10.0)
         site.kill(1)
-        await cluster.wait_until(lambda: len(directory.registrations) == 2, 1.5)
+        await cluster.wait_until(lambda: len(directory.records) == 2, 1.5)
 
         await cluster.sleep(10.0)
         directory.is_server_stopping = True

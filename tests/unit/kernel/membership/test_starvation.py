@@ -13,7 +13,7 @@ from microos._base.types import parse_address
 from microos._hosting.workers.pacing import ReadPacer
 from microos._kernel.membership.health import health_of
 from microos._kernel.net.links import HANDSHAKE_TIMEOUT
-from microos._kernel.workers.registry import Registrations
+from microos._kernel.workers.registry import ProcessRecords
 from microos.gossip.members import MemberState
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -94,7 +94,7 @@ def test_a_suspicion_causes_no_scans_of_the_directory_but_a_crash_does() -> None
 
         async def scan() -> None:
             while True:
-                await pacer.pause(Registrations([sibling], {}), 0.1)
+                await pacer.pause(ProcessRecords([sibling], {}), 0.1)
                 scans.append(cluster.now)
 
         cluster.start_soon(scan)

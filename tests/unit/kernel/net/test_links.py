@@ -166,7 +166,7 @@ async def test_queued_frames_are_coalesced_into_one_write(
 
 
 @pytest.mark.slow
-async def test_full_outbox_rejects_frames(sim: Simulation, autojump_clock: MockClock) -> None:
+async def test_full_send_queue_rejects_frames(sim: Simulation, autojump_clock: MockClock) -> None:
     a, b = await _pair(sim)
     sim.cut(a, b)
 
@@ -174,10 +174,10 @@ async def test_full_outbox_rejects_frames(sim: Simulation, autojump_clock: MockC
     while taken < 100_000 and a.send(b):
         taken += 1
 
-    outbox = a.links.outboxes()[b.node]
-    assert taken >= len(outbox) == limits.LINK_OUTBOX_FRAMES
-    assert outbox.drops == a.count("drops") == 1
-    assert outbox.size_bytes <= limits.LINK_OUTBOX_BYTES
+    send_queue = a.links.send_queues()[b.node]
+    assert taken >= len(send_queue) == limits.LINK_QUEUE_FRAMES
+    assert send_queue.drops == a.count("drops") == 1
+    assert send_queue.size_bytes <= limits.LINK_QUEUE_BYTES
 
 
 async def test_send_to_unknown_node_is_rejected(sim: Simulation, autojump_clock: MockClock) -> None:
@@ -579,7 +579,7 @@ async def test_statistics_list_every_queue_with_its_bound(
     a.send(c)
     await until(lambda: bool(c.frames))
 
-    queues = list(link_queues(a.links.outboxes(), ()))
+    queues = list(link_queues(a.links.send_queues(), ()))
 
     assert [queue.name for queue in queues] == ["links.b", "links.c"]
     for queue in queues:
@@ -595,5 +595,5 @@ async def test_stalled_peer_uses_limited_memory(sim: Simulation, autojump_clock:
         a.send(b, b"x" * limits.MIB)
         a.links.check()
 
-    assert a.links.outboxes()[b.node].size_bytes <= limits.LINK_OUTBOX_BYTES
+    assert a.links.send_queues()[b.node].size_bytes <= limits.LINK_QUEUE_BYTES
     assert BootId(2) == a.ups[0].boot

@@ -36,7 +36,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("records", "terms"), CASES.values(), ids=list(CASES))
-def test_salvaged_entries_belong_to_one_history(
+def test_salvaged_entries_belong_to_one_timeline(
     records: list[WalRecord | None], terms: list[int]
 ) -> None:
     kept, _ = _entries_after(MARK, records)

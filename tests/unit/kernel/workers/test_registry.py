@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from microos._kernel.workers.registry import WorkerRegistration
+from microos._kernel.workers.registry import ProcessRecord
 
 
-def first_process(machine: str, network: int, pids: int) -> WorkerRegistration:
-    return WorkerRegistration(
+def first_process(machine: str, network: int, pids: int) -> ProcessRecord:
+    return ProcessRecord(
         pid=1,
         pid_namespace=f"{machine} pid:[{pids}]",
         network=f"{machine} net:[{network}]",

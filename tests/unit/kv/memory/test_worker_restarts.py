@@ -95,7 +95,7 @@ def test_the_agent_outlives_all_workers_of_a_running_server() -> None:
         await site.stop(1)
         await cluster.sleep(14.0)  # It waits for 15 s.
 
-        assert len(site.directories[0].registrations) == 1  # The agent has cleaned up.
+        assert len(site.directories[0].records) == 1  # The agent has cleaned up.
         await site.start([0])
         assert await site.sessions().get("ann") == "stays"
         assert site.directories[0].agent.boot == 1

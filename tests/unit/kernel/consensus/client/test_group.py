@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from microos._base.timing.clock import SystemClock
 from microos._base.types import Index, NodeId
 from microos._kernel.consensus.client.group import ClientGroup
-from microos._kernel.consensus.feed.protocol import FeedHistoryReplaced
+from microos._kernel.consensus.feed.protocol import FeedTimelineReplaced
 from microos.errors import UnavailableError
 
 
@@ -18,7 +18,7 @@ def create_group(sessions: MagicMock) -> ClientGroup:
     """Return a client's group whose member fails every call."""
     parts = MagicMock()
     parts.local.runtime.clock = SystemClock()
-    parts.state_machines.history = 0
+    parts.state_machines.timeline = 0
     parts.transport.links.timeouts.failover = 1.0
     parts.members.patience.factor = 1.0
     parts.transport.calls.attempt = AsyncMock(side_effect=UnavailableError("no leader"))
@@ -41,6 +41,6 @@ def test_the_sessions_end_as_soon_as_the_history_is_known_to_be_replaced() -> No
     sessions = MagicMock()
     group = create_group(sessions)
 
-    group._abandon_history(FeedHistoryReplaced(b"another cluster", 1, Index(1)))
+    group._abandon_timeline(FeedTimelineReplaced(b"another cluster", 1, Index(1)))
 
     sessions.end.assert_called_once()

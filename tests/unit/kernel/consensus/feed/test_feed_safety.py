@@ -20,7 +20,7 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 
 
 @pytest.mark.slow
-def test_a_member_needs_a_majority_to_declare_a_history_replaced() -> None:
+def test_a_member_needs_a_majority_to_declare_a_timeline_replaced() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         kernel = cluster[0]._kernel

@@ -33,7 +33,7 @@ class StalledLog:
         self.batches: list[CommandBatch] = []
         self._session = NodeSession(SessionId(1), 10.0, inf, scheduler.now)
         calls: Any = SimpleNamespace(scheduler=scheduler)
-        registry: Any = SimpleNamespace(history=self._session.history)
+        registry: Any = SimpleNamespace(timeline=self._session.timeline)
         log: Any = self
         self._sender = CommandSender(calls, registry, lambda: log, self.post, is_on_path=False)
 

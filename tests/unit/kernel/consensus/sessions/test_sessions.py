@@ -127,7 +127,7 @@ async def test_a_command_sent_before_a_change_of_role_is_never_reported_as_not_s
 
     roles: list[Any] = [SimpleNamespace(post=as_member)]
     calls: Any = SimpleNamespace(scheduler=TrioScheduler(SystemClock()))
-    registry: Any = SimpleNamespace(history=0)
+    registry: Any = SimpleNamespace(timeline=0)
     sender = CommandSender(calls, registry, lambda: roles[-1], roles[0].post, is_on_path=False)
 
     with pytest.raises(UncertainError, match="role changed"):
@@ -168,17 +168,17 @@ def test_a_blocked_thread_keeps_its_results_and_holds_up_no_other() -> None:
     table.check()
 
 
-async def test_a_change_of_role_resends_no_command_of_a_replaced_history(
+async def test_a_change_of_role_resends_no_command_of_a_replaced_timeline(
     session: NodeSession,
 ) -> None:
     def as_observer(batch: CommandBatch) -> None:
-        registry.history += 1
+        registry.timeline += 1
         roles.append(SimpleNamespace(post=lambda batch: batch.finish([b"a stranger's result"])))
         batch.finish(UncertainError("sent"))
 
     roles: list[Any] = [SimpleNamespace(post=as_observer)]
     calls: Any = SimpleNamespace(scheduler=TrioScheduler(SystemClock()))
-    registry: Any = SimpleNamespace(history=0)
+    registry: Any = SimpleNamespace(timeline=0)
     sender = CommandSender(calls, registry, lambda: roles[-1], roles[0].post, is_on_path=False)
 
     with pytest.raises(UncertainError):

@@ -23,41 +23,41 @@ WAIT_MAX = 0.25
 """The most seconds for which a task waits before it is handed back."""
 
 
-class SlotRequest:
+class PermitRequest:
     def __init__(self, assignment: Assignment) -> None:
         self.assignment = assignment
-        self.has_slot = False
+        self.has_permit = False
         self.is_decided = trio.Event()
 
 
-class ProcessSlots:
+class ProcessPermits:
     """Limits the attempts that run in child processes. The state machine bounds those that wait."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._size = 1
         self._used = 0
-        self._waiters: list[SlotRequest] = []
+        self._waiters: list[PermitRequest] = []
 
     def resize(self, size: int) -> None:
         self._size = size
         self._grant()
 
-    def request(self, assignment: Assignment) -> SlotRequest:
+    def request(self, assignment: Assignment) -> PermitRequest:
         """Get in line. This doesn't wait, because trio would resume the callers in any order."""
-        request = SlotRequest(assignment)
+        request = PermitRequest(assignment)
         self._waiters.append(request)
         self._grant()
         return request
 
-    async def wait(self, request: SlotRequest) -> bool:
-        """Wait for a slot, or return False if the task has to be handed back."""
+    async def wait(self, request: PermitRequest) -> bool:
+        """Wait for a permit, or return False if the task has to be handed back."""
         if not request.is_decided.is_set():
             with self._clock.timeout(WAIT_MAX):
                 await request.is_decided.wait()
         if not request.is_decided.is_set():
             self.hand_back_all()  # Any that stayed would overtake this one.
-        return request.has_slot
+        return request.has_permit
 
     def release(self) -> None:
         self._used -= 1
@@ -72,10 +72,10 @@ class ProcessSlots:
             waiter = self._next_waiter()
             self._waiters.remove(waiter)
             self._used += 1
-            waiter.has_slot = True
+            waiter.has_permit = True
             waiter.is_decided.set()
 
-    def _next_waiter(self) -> SlotRequest:
+    def _next_waiter(self) -> PermitRequest:
         """Return the most urgent task of the function that has waited longest."""
         function = self._waiters[0].assignment.name
         rivals = [each for each in self._waiters if each.assignment.name == function]

@@ -50,8 +50,8 @@ class FrameQueue:
             frames_free = sys.maxsize  # Bulk frames are only limited by their size.
         else:
             queue = self._urgent if urgent else self._normal
-            bytes_free = limits.LINK_OUTBOX_BYTES - (self.size_bytes - self.bulk_bytes)
-            frames_free = limits.LINK_OUTBOX_FRAMES - (self._count - len(self._bulk))
+            bytes_free = limits.LINK_QUEUE_BYTES - (self.size_bytes - self.bulk_bytes)
+            frames_free = limits.LINK_QUEUE_FRAMES - (self._count - len(self._bulk))
 
         accepted = 0
         accepted_bytes = 0
@@ -105,6 +105,6 @@ class FrameQueue:
         """Assert all invariants."""
         frames = (*self._urgent, *self._normal, *self._bulk)
         assert self.size_bytes == sum(len(frame) for frame in frames)
-        assert len(frames) == self._count <= limits.LINK_OUTBOX_FRAMES + len(self._bulk)
+        assert len(frames) == self._count <= limits.LINK_QUEUE_FRAMES + len(self._bulk)
         assert self.bulk_bytes == sum(map(len, self._bulk)) <= limits.LINK_BULK_BYTES
-        assert self.size_bytes - self.bulk_bytes <= limits.LINK_OUTBOX_BYTES
+        assert self.size_bytes - self.bulk_bytes <= limits.LINK_QUEUE_BYTES

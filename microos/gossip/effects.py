@@ -41,7 +41,7 @@ class GossipEffects(msgspec.Struct, frozen=True):
     diagnostics: tuple[GossipDiagnostic, ...]
 
 
-class GossipOutbox:
+class EffectBuffer:
     """Buffers effects until the driver takes them."""
 
     def __init__(self, datagram_size: int) -> None:
