@@ -104,7 +104,7 @@ class FunctionSpec(msgspec.Struct, frozen=True, array_like=True):
     """The functions that name the same queue start their tasks in one order, as Celery's do."""
 
     @property
-    def may_be_assigned_ahead(self) -> bool:
+    def may_be_prefetched(self) -> bool:
         """Whether a task may wait on a worker (`_permits.py`).
 
         It would hold part of a cluster-wide limit meanwhile, and counts as interrupted if that
@@ -195,7 +195,7 @@ class FinishAttempt(msgspec.Struct, frozen=True, array_like=True, tag=7):
     name: TaskName
     fence: Number
     outcome: AttemptOutcome
-    asks_ahead: bool = False
+    asks_to_prefetch: bool = False
     """Whether the attempt was so quick that its worker wants more than it can start at once."""
 
 

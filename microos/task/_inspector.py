@@ -184,7 +184,7 @@ class TaskInspector:
     def _knows(self, name: str) -> bool:
         counts = self._state_machine.tasks.counts
         has_tasks = any(counts[name, state] for state in get_args(TaskState))
-        return has_tasks or name in self._state_machine.workers.offers
+        return has_tasks or name in self._state_machine.workers.schedulable
 
     async def summarize(self, timeout: float) -> TaskReading:
         return self._redact(await self.summarize_all(timeout))
@@ -295,7 +295,7 @@ class TaskInspector:
         """
         table = self._state_machine.workers
         examples: dict[tuple[str, tuple[str, ...]], str] = {}
-        for name, sessions in sorted(table.offers.items()):
+        for name, sessions in sorted(table.schedulable.items()):
             nodes = tuple([table.state.workers[each].spec.node_name for each in sessions])
             examples.setdefault((service_of(name), nodes), name)
         workers = {name: nodes for (_, nodes), name in examples.items()}
@@ -304,21 +304,21 @@ class TaskInspector:
     def _unfit_workers(self, name: str) -> dict[str, int]:
         table = self._state_machine.workers
         return {
-            table.state.workers[session].spec.node_name: offer.standing.rank
-            for session, offer in table.offers[name].items()
-            if 0 < offer.standing.rank < STARTING
+            table.state.workers[session].spec.node_name: function.standing.rank
+            for session, function in table.schedulable[name].items()
+            if 0 < function.standing.rank < STARTING
         }
 
     def _workers_of_last_resort(self) -> dict[str, tuple[str, ...]]:
         """Return the unfit nodes that get a function's tasks because the better ones decline."""
         table = self._state_machine.workers
         found: dict[str, tuple[str, ...]] = {}
-        for name, offers in table.offers.items():
-            turn = table.state.turns[name]
-            is_recent = self._state_machine.uptime < turn.last_resort_until  # See `Placement`.
+        for name, schedulable in table.schedulable.items():
+            scheduling = table.state.scheduling[name]
+            is_recent = self._state_machine.uptime < scheduling.last_resort_until
             unfit = [
                 table.state.workers[session]
-                for session, each in offers.items()
+                for session, each in schedulable.items()
                 if each.standing.rank  # A fit worker has rank 0.
             ]
             if is_recent and unfit and len(found) < NAMES_MAX:
@@ -328,8 +328,8 @@ class TaskInspector:
     def _failing_workers(self) -> dict[str, tuple[str, ...]]:
         table = self._state_machine.workers
         failing: dict[str, tuple[str, ...]] = {}
-        for name in sorted(table.offers):
-            nodes = Placement(table, name, self._store.uptime()).failing_nodes()
+        for name in sorted(table.schedulable):
+            nodes = Placement(table, name, self._store.uptime()).ejected_nodes()
             if nodes and len(failing) < NAMES_MAX:
                 failing[name] = nodes
         return failing
@@ -352,7 +352,7 @@ class TaskInspector:
         slow = Counter(table[key].name for key in slow_keys)
         counts: list[TaskCounts] = []
         for name in sorted(busiest):
-            has_workers = name in self._state_machine.workers.offers
+            has_workers = name in self._state_machine.workers.schedulable
             function_counts = TaskCounts(name, has_workers, **by_name[name])
             function_counts.slow_compensations = slow[name]
             if function_counts.queued:

@@ -1,4 +1,4 @@
-"""Where the tasks that were assigned ahead wait for one of a worker's child processes.
+"""Where the tasks that were prefetched wait for one of a worker's child processes.
 
 A child would otherwise be idle between any two tasks, until the first one's outcome has been
 committed and has brought the second. That takes longer than a quick task does. So after quick
@@ -17,7 +17,7 @@ from microos._base.timing.clock import Clock
 from microos.task._assignments import Assignment
 
 QUICK = 0.02
-"""An attempt that succeeds within this many seconds makes its worker ask ahead."""
+"""An attempt that succeeds within this many seconds makes its worker ask to prefetch."""
 
 WAIT_MAX = 0.25
 """The most seconds for which a task waits before it is handed back."""

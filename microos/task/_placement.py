@@ -1,19 +1,64 @@
-"""Chooses the worker for a task, and learns from the outcomes. It is part of the state machine.
+"""Chooses the worker for a task, and tracks which workers keep failing.
 
-Four rules narrow down the candidates, busy or not, so a task may wait beside a free worker:
+Theory of operation
+===================
 
-1. Understanding: not a worker that has declined the task. Workers with the same signature are
-   skipped too, as long as one with another signature runs or may be restarting.
-2. Rank: only the best `Standing.rank` that is left.
-3. Failures: a worker that fails clearly more than another gets only a trial task now and then.
-   If it fails only some more, each failure occupies its slot for longer than a success would.
-4. Shares: a group of a split gets no more than its share. The largest group is exempt, so that a
-   slow canary can't hold up the queue.
+The obvious rule, "take the least busy worker", sends tasks to the worst places. A worker that has
+lost its database fails each task in a millisecond, so it is always the least busy, and uses up the
+attempts of the whole queue. A canary that should get 5% gets half. And during a deployment, old
+code gets arguments that only the new code can decode.
 
-Only the first rule can leave no candidate at all. Everything else is a preference among those that
-are free (`Placement._preference`).
+So, like Kubernetes's scheduler, `Placement.place` first **filters** the workers, then **scores**
+those that are left, and finally accounts for its choice. The filters are, in order:
 
-Models: Envoy's outlier detection, and nginx's smooth weighted round robin.
+1. Compatibility. The worker is reachable, and isn't known to decline the task.
+2. Rank. It has the best `Standing.rank` among those, which reflects its health checks and whether
+   the traffic split gives it anything at all.
+3. Capacity. It has a free permit: it runs fewer tasks than its `concurrency`, and than its number
+   of child processes if the function needs one (`WorkerTable.has_capacity`).
+4. Outlier ejection, as in Envoy. It isn't ejected, or its next trial task is due.
+5. Traffic split. Its group, such as a canary, is behind its share, or has the largest share.
+
+The first two don't ask who is busy, so a task waits for a good worker rather than going to a bad
+one that is free.
+
+Outliers
+--------
+
+For each function, a worker has a failure rate, which is a moving average of its outcomes
+(`OutlierStats`). We only compare it with its peers' rates. If all workers fail alike, the tasks or
+something that they share are at fault, and moving them elsewhere wouldn't help.
+
+| The worker is | if                                         | and then gets                     |
+|---------------|--------------------------------------------|-----------------------------------|
+| *ejected*     | it has failed since it last succeeded, and | only trial tasks, with an         |
+|               | its rate is far above the best one         | exponential backoff               |
+| *degraded*    | at its latest failure, its rate was well   | a penalty for that failure, which |
+|               | above the others' average                  | occupies a permit for a while     |
+| healthy       | neither holds                              | whatever it has room for          |
+
+Ejection isn't stored, but derived for each task from the rates of that task's candidates. So it
+ends with the worker's first success, or as soon as its better peers have gone or fail too. That
+would be too lenient for a worker that fails every other task, which is what penalties are for.
+A worker can be both ejected and degraded.
+
+Invariants
+----------
+
+- **Every replica makes the same choice**, because this runs in the state machine. Otherwise, the
+  members would disagree about who runs a task. So we use no clock but the replicated uptime, no
+  random numbers, and `fsum` rather than `sum`, whose rounding depends on the version of Python.
+- **Only compatibility can rule out every worker.** The other filters always pass some worker once
+  it is free: one has the best rank, the one with the lowest failure rate is never ejected, and
+  the largest share among those that aren't ejected is exempt from the split. Otherwise, a failing
+  health check or a slow canary could stop the queue.
+- **`wakeup_times` has every time at which a filter opens by itself.** When a task has to wait, the
+  assigner skips its function until something changes or one of those times comes. If one were
+  missing, the task would stay queued beside an idle worker.
+- **A task that has to wait changes no state.** `Assigner.check` tries to place the tasks of the
+  skipped functions, and would otherwise alter the replica that it checks.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -26,291 +71,337 @@ from microos._base import limits
 from microos._base.timing.backoff import Backoff
 from microos.task._commands import FunctionSpec
 from microos.task._record import Declines, TaskRecord
-from microos.task._worker_table import AssignedAttempt, TrackRecord, WorkerTable
+from microos.task._worker_table import AssignedAttempt, OutlierStats, WorkerTable
 
 OUTCOME_WEIGHT = 0.1
 """The weight of the latest outcome in a worker's failure rate, and in a function's duration."""
 
-FAILURE_MARGIN = 0.35
-"""By how much a failing worker's rate exceeds the best one. That takes five failures in a row."""
+EJECTION_MARGIN = 0.35
+"""By how much an ejected worker's rate exceeds the best one. That takes five failures in a row."""
 
-WORSE_FACTOR = 1.5
-WORSE_MARGIN = 0.15
-"""A worker is worse if its rate exceeds this multiple of the others' average by this margin."""
+DEGRADED_FACTOR = 1.5
+DEGRADED_MARGIN = 0.15
+"""A worker is degraded if its rate exceeds this multiple of the others' average by this margin."""
 
-REST_FACTOR = 3.0
-REST_MAX = 300.0
-"""A worse worker's failure occupies its slot for so many tasks' durations, up to so many seconds.
-
-Failing is usually quick, so the worker would otherwise be free more often than the others.
-"""
+PENALTY_FACTOR = 3.0
+PENALTY_MAX = 300.0
+"""A penalty lasts for this multiple of the function's mean duration, up to so many seconds."""
 
 TRIAL_BACKOFF = Backoff(0.25, 30.0)
-"""The seconds between a failing worker's trials."""
+"""The seconds between an ejected worker's trials."""
 
-TRIALS_IN_DOUBT = 2
-"""How often the backoff grows while no other worker completes tasks, so that they may be bad."""
+OUTAGE_DOUBLINGS_MAX = 2
+"""How often that backoff doubles while no other worker succeeds either."""
 
-TURNS_SKIPPED = 10
-"""For how many assignments a worker that has failed or declined a task lets free ones go first."""
+DEPRIORITIZED_ASSIGNMENTS = 10
+"""For how many of a function's assignments a failure, decline or trial affects a worker's score."""
 
 LAST_RESORT_WINDOW = 60.0
 """Seconds for which `doctor` reports a task that only a worker of a bad rank would take."""
 
-FAILING_WINDOW = 60.0
-"""Seconds for which `doctor` reports a failing worker whose trial is due, if no task comes."""
+EJECTION_REPORT_WINDOW = 60.0
+"""Seconds for which `doctor` reports an ejected worker whose trial is due, if no task comes."""
 
-CREDIT_MAX = 8.0
+DEFICIT_MAX = 8.0
 """The number of tasks that a group can be ahead or behind, which limits its burst to catch up."""
 
-Offers = dict[int, FunctionSpec]
-"""Some workers' declarations of one function, by session."""
+Candidates = dict[int, FunctionSpec]
+"""Some workers, by session, each with its declaration of the function."""
 
 
 class Placement:
-    """Places the tasks of one registered function at the uptime `now`. It keeps no state itself."""
+    """Places the tasks of one function at the uptime `now`.
+
+    An instance is a short-lived view: all that it learns goes into the `WorkerTable`.
+    """
 
     def __init__(self, workers: WorkerTable, name: str, now: float) -> None:
         self._workers = workers
         self._name = name
         self._now = now
-        self._turn = workers.state.turns[name]
-        self._offers = workers.offers.get(name, {})
+        self._scheduling = workers.state.scheduling[name]
+        self._schedulable = workers.schedulable.get(name, {})
+
+    # Choosing a worker.
 
     def place(self, task: TaskRecord) -> int | None:
         """Return the session that the caller must assign a task to, or None if it has to wait."""
-        candidates = _best_ranked(self._understanding(task.routing.declines))
+        scheduling = self._scheduling
+        routing = task.routing
+
+        # Filters 1 and 2.
+        candidates = self._candidates(routing.declines)
         if not candidates:
             return None
-        failing = self._failing(candidates)
-        sound = {session: each for session, each in candidates.items() if session not in failing}
-        largest_share = max(each.standing.share for each in sound.values())
+        ejected = self._ejected(candidates)
+        not_ejected = [session for session in candidates if session not in ejected]
+        largest_share = max(candidates[session].standing.share for session in not_ejected)
 
-        free: list[int] = []
+        feasible: list[int] = []
         for session, function in candidates.items():
-            # Recent failures keep slots occupied (rule 3), unless there is no other worker.
-            resting = len(self._rests(session)) if len(candidates) > 1 else 0
+            # Filter 3. Penalties are meant to move tasks to other workers. If there is no other
+            # worker, they would only slow the queue down.
+            penalties = len(self._penalties(session)) if len(candidates) > 1 else 0
             if not self._workers.has_capacity(
-                session, function, is_isolated=task.is_isolated, resting=resting
+                session, function, is_isolated=task.is_isolated, penalties=penalties
             ):
                 continue
-            if session in failing and self._now < self._trial_time(session, task, sound):
-                continue
-            # A group with credit is behind its share (rule 4).
-            if function.standing.share >= largest_share or self._credit(session) > 0:
-                free.append(session)
-        if not free:
+
+            # Filter 4. A trial probably costs the task one of its attempts. So we don't use a task
+            # that has already failed here, as long as it has yet to try a better worker, and the
+            # function has lately been succeeding somewhere.
+            if session in ejected:
+                trial_at = self._stats(session).next_trial
+                failed_on = routing.failed_on
+                if session in failed_on and any(other not in failed_on for other in not_ejected):
+                    trial_at = max(trial_at, scheduling.succeeded_at + TRIAL_BACKOFF.maximum)
+                if self._now < trial_at:
+                    continue
+
+            # Filter 5. If we held every group to its share, the whole queue would move at the pace
+            # of a slow canary. So the largest group takes whatever the others can't keep up with.
+            if function.standing.share >= largest_share or self._deficit(session) > 0:
+                feasible.append(session)
+        if not feasible:
             return None
 
-        chosen = min(free, key=lambda session: self._preference(session, task, session in failing))
-        # Count the task against its group's share, and as the trial of a worker that is failing.
-        self._turn.assignments += 1
-        self._charge(chosen, candidates)
-        if task.routing.declines.fingerprints and candidates[chosen].standing.rank:
-            # Let the health rules report that a declined task went to a worker of a bad rank.
-            self._turn.last_resort_until = self._now + LAST_RESORT_WINDOW
-        if chosen in failing:
-            self._back_off(self._record_of(chosen))
+        chosen = min(feasible, key=lambda session: self._score(session, task, session in ejected))
+        standing = candidates[chosen].standing
+        scheduling.assignments += 1
+
+        # Account for the task in the traffic split, as nginx's smooth weighted round robin does.
+        # Each group is owed its share of this task, and the chosen one has received all of it. What
+        # a group is still owed is its *deficit*.
+        shares = {each.standing.group: each.standing.share for each in candidates.values()}
+        total = fsum(shares.values())
+        if len(shares) > 1 and total:
+            deficits: dict[str, float] = {}
+            for group, share in shares.items():
+                deficit = scheduling.deficits.get(group, 0.0) + share / total
+                if group == standing.group:
+                    deficit -= 1
+                deficits[group] = max(-DEFICIT_MAX, min(deficit, DEFICIT_MAX))
+            scheduling.deficits = deficits
+
+        # A task that the good workers have declined may end up on one that shouldn't get any, such
+        # as a version with a share of 0%. That would surprise an operator, so `doctor` reports it.
+        if routing.declines.fingerprints and standing.rank:
+            scheduling.last_resort_until = self._now + LAST_RESORT_WINDOW
+
+        # If this is a trial, schedule the next one now. We can't leave that to the outcome, or the
+        # worker would get more tasks while this one runs. If nobody has succeeded since the worker
+        # began to fail, it may merely have been the first to notice an outage, so we keep the
+        # backoff short.
+        if chosen in ejected:
+            stats = self._stats(chosen)
+            stats.trials += 1
+            do_others_succeed = scheduling.succeeded_at > stats.failing_since
+            if not do_others_succeed:
+                stats.trials = min(stats.trials, OUTAGE_DOUBLINGS_MAX)
+            stats.next_trial = self._now + TRIAL_BACKOFF.delay(stats.trials)
+            stats.deprioritized_until = scheduling.assignments + DEPRIORITIZED_ASSIGNMENTS
+            stats.is_degraded = False  # If the trial fails, `note_failure` decides that anew.
         return chosen
 
-    def place_ahead(self, task: TaskRecord, session: int) -> bool:
-        """Return whether the caller must assign a task to this worker, although it is busy."""
-        candidates = self._eligible()
-        function = candidates.get(session)
-        if function is None:
-            return False
-        if not self._workers.has_room_ahead(session, function, task.priority, self._now):
-            return False
-        # Leave it to `place` wherever the choice of the worker matters.
-        is_split = any(
-            each.standing.group != function.standing.group for each in candidates.values()
-        )
-        was_tried = task.attempts or task.routing.declines.fingerprints
-        if is_split or was_tried or self._rests(session) or session in self._failing(candidates):
-            return False
-        self._turn.assignments += 1
-        return True
-
-    def _preference(self, session: int, task: TaskRecord, is_failing: bool) -> tuple[float, ...]:
-        """Return a free worker's sort key. The lowest gets the task."""
+    def _score(self, session: int, task: TaskRecord, is_ejected: bool) -> tuple[float, ...]:
+        """Return the sort key of a worker that has passed the filters. The lowest gets the task."""
         worker = self._workers.state.workers[session]
-        routing = task.routing
-        record = worker.track_records.get(self._name)
-        # After a failure or a decline, a worker may be passed over for a few assignments.
-        skips_turn = record is not None and self._turn.assignments < record.skips_until
-        # In rule 3, `is_failing` is "fails clearly more", and `is_worse` is "only some more".
-        is_worse = record is not None and record.is_worse
-        # A task that has failed everywhere returns to where it failed longest ago.
-        recency = routing.failed_on.index(session) if session in routing.failed_on else -1
-        is_remote = routing.region not in ("", worker.spec.region)
+        stats = worker.outlier_stats.get(self._name)
+        failed_on = task.routing.failed_on
+
+        # A worker is only deprioritized for a few assignments. In a cluster with spare capacity, it
+        # would otherwise never get the task with which to show that it has recovered.
+        is_outlier = has_declined = False
+        if stats is not None and self._scheduling.assignments < stats.deprioritized_until:
+            is_outlier = is_ejected or stats.is_degraded
+            has_declined = stats.has_declined
+
+        # In order of importance, we prefer a worker...
         return (
-            (is_failing or is_worse) and skips_turn,  # One that fails more goes last.
-            recency,
-            -self._credit(session),  # The version that is furthest behind its share.
-            is_remote,
-            skips_turn and record is not None and record.has_declined,  # It may decline again.
-            len(worker.attempts) + len(self._rests(session)),  # The fewest occupied slots (rule 3).
-            worker.last_fence,  # The one that has waited longest.
+            # that doesn't fail more than its peers;
+            is_outlier,
+            # on which this task hasn't failed, or else has failed the longest ago;
+            failed_on.index(session) if session in failed_on else -1,
+            # whose group is the furthest behind its share;
+            -self._deficit(session),
+            # in the region that enqueued the task;
+            task.routing.region not in ("", worker.spec.region),
+            # that hasn't just declined a task, since it may decline this one too;
+            has_declined,
+            # that is the least busy;
+            len(worker.attempts) + len(self._penalties(session)),
+            # and that has gone without a task for the longest.
+            worker.last_fence,
             session,
         )
 
-    # Understanding.
+    def place_prefetched(self, task: TaskRecord, session: int) -> bool:
+        """Return whether the caller must assign a task to this busy worker, to wait there."""
+        candidates = self._candidates(Declines())
+        function = candidates.get(session)
+        if function is None:
+            return False
+        if not self._workers.has_room_to_prefetch(session, function, task.priority, self._now):
+            return False
 
-    def _understanding(self, declines: Declines) -> Offers:
-        """Return the reachable workers that are the most likely to understand a task."""
+        # Prefetching is only an optimization, and bypasses filters 4 and 5 and the score. So we
+        # leave the task to `place` whenever the choice of its worker matters.
+        group = function.standing.group
+        is_split = any(each.standing.group != group for each in candidates.values())
+        was_tried = task.attempts or task.routing.declines.fingerprints
+        if is_split or was_tried:
+            return False
+        if self._penalties(session) or session in self._ejected(candidates):
+            return False
+        self._scheduling.assignments += 1
+        return True
+
+    def wakeup_times(self) -> Iterator[float]:
+        """Yield the uptimes at which `place` may find a worker although nothing else changes.
+
+        Some may be in the past. Others may lead to nothing, which only costs a futile try.
+        """
+        # Filter 1 stops waiting for a worker that was expected to restart.
+        yield from self._scheduling.departed.values()
+        for session, stats in self._stats_among(self._schedulable).items():
+            # Filter 3 gets a permit back.
+            yield from self._penalties(session)[:1]
+            # Filter 4 allows a trial. Whether the worker is ejected, and which of the two times
+            # applies, depends on the task, so we cover every case.
+            if stats.failed_last and stats.failure_rate > EJECTION_MARGIN:
+                yield stats.next_trial
+                yield self._scheduling.succeeded_at + TRIAL_BACKOFF.maximum
+
+    # Learning from outcomes. `_outcomes.py` decides which ones say something about the worker.
+
+    def note_success(self, session: int, attempt: AssignedAttempt) -> None:
+        """Lower a worker's failure rate, which ends its ejection, and update the mean duration."""
+        scheduling = self._scheduling
+        scheduling.succeeded_at = self._now
+        if attempt.assigned_at is not None:
+            duration = self._now - attempt.assigned_at
+            average = scheduling.duration or duration
+            scheduling.duration = average + OUTCOME_WEIGHT * (duration - average)
+
+        stats = self._workers.state.workers[session].outlier_stats.get(self._name)
+        if stats is not None:
+            stats.failure_rate *= 1 - OUTCOME_WEIGHT
+            stats.failed_last = False
+            stats.has_declined = False
+
+    def note_failure(self, session: int) -> None:
+        """Raise a worker's failure rate, which may eject it or earn it a penalty."""
+        scheduling = self._scheduling
+        stats = self._stats(session)
+        stats.failure_rate += OUTCOME_WEIGHT * (1 - stats.failure_rate)
+        stats.deprioritized_until = scheduling.assignments + DEPRIORITIZED_ASSIGNMENTS
+
+        # Only `place` finds out whether the worker is ejected, so we always schedule a trial. The
+        # first failure after a success starts the backoff over.
+        if not stats.failed_last:
+            stats.failed_last = True
+            stats.failing_since = self._now
+            stats.trials = 0
+        stats.next_trial = self._now + TRIAL_BACKOFF.delay(stats.trials)
+
+        # Compare the worker with those that could take its tasks. One without stats has a rate of
+        # 0, which counts toward the average too.
+        peers = self._candidates(Declines())
+        peers.pop(session, None)
+        stats.is_degraded = False
+        if peers:
+            rates = [each.failure_rate for each in self._stats_among(peers).values()]
+            average = fsum(rates) / len(peers)
+            stats.is_degraded = stats.failure_rate > DEGRADED_FACTOR * average + DEGRADED_MARGIN
+
+        # Failing is usually quicker than succeeding, so a degraded worker would be free more often
+        # than its peers, and get the most tasks. The penalty makes a failure the slower of the two.
+        stats.penalties = self._penalties(session)  # Drop those that have ended.
+        concurrency = self._workers.declarations[self._name][session].concurrency
+        penalties_max = min(concurrency, limits.TASK_CONCURRENCY_MAX)
+        if stats.is_degraded and len(stats.penalties) < penalties_max:
+            penalty = min(PENALTY_FACTOR * scheduling.duration, PENALTY_MAX)
+            insort(stats.penalties, self._now + penalty)
+
+    def note_decline(self, session: int) -> None:
+        """Deprioritize a worker that has declined a task. Its failure rate stays as it is."""
+        stats = self._stats(session)
+        stats.has_declined = True
+        stats.deprioritized_until = self._scheduling.assignments + DEPRIORITIZED_ASSIGNMENTS
+
+    def ejected_nodes(self) -> tuple[str, ...]:
+        """Return the names of the nodes that `doctor` should report as ejected."""
+        # An ejection doesn't expire. If the function's tasks stop coming after a brief overload,
+        # `doctor` would name a healthy worker until the next one, perhaps for days. So we leave out
+        # a worker whose trial is long overdue.
+        ejected = self._ejected(self._candidates(Declines()))
+        return tuple(
+            self._workers.state.workers[session].spec.node_name
+            for session in sorted(ejected)
+            if self._now < self._stats(session).next_trial + EJECTION_REPORT_WINDOW
+        )
+
+    # What is known about the workers.
+
+    def _candidates(self, declines: Declines) -> Candidates:
+        """Return the workers that pass filters 1 and 2 for a task with these declines."""
         untried = {
             session: function
-            for session, function in self._offers.items()
+            for session, function in self._schedulable.items()
             if self._workers.is_reachable(session) and not declines.excludes(session)
         }
-        with_other_code = {
+
+        # Workers with the same fingerprint declare the same signature. If one of them has declined
+        # the task, the others probably would too, so we try other code first.
+        compatible = {
             session: function
             for session, function in untried.items()
             if function.fingerprint not in declines.fingerprints
         }
-        if with_other_code:
-            return with_other_code
-        # Only code that has declined the task is left. Asked again, it would ignore unknown fields,
-        # so wait instead if other code is deployed, whose worker may just be restarting.
-        deployed = self._workers.deployed_code(self._name, self._now)
-        return untried if deployed.issubset(declines.fingerprints) else {}
+        if not compatible:
+            # Only code that has declined the task is left. Asked again, it would ignore unknown
+            # fields, so we wait instead if other code is deployed, whose worker may be restarting.
+            deployed = self._workers.deployed_code(self._name, self._now)
+            if deployed.issubset(declines.fingerprints):
+                compatible = untried
 
-    def note_decline(self, session: int) -> None:
-        record = self._record_of(session)
-        record.has_declined = True
-        record.skips_until = self._turn.assignments + TURNS_SKIPPED
+        best = min((each.standing.rank for each in compatible.values()), default=0)
+        return {session: each for session, each in compatible.items() if each.standing.rank == best}
 
-    # Shares.
-
-    def _credit(self, session: int) -> float:
-        return self._turn.credits.get(self._offers[session].standing.group, 0.0)
-
-    def _charge(self, chosen: int, candidates: Offers) -> None:
-        """Credit each group with its share of a task, at the cost of the one that gets it."""
-        shares = {each.standing.group: each.standing.share for each in candidates.values()}
-        total = fsum(shares.values())  # How `sum` rounds depends on the version of Python.
-        if len(shares) == 1 or not total:
-            return
-        credits: dict[str, float] = {}
-        for group, share in shares.items():
-            credit = self._turn.credits.get(group, 0.0) + share / total
-            if group == candidates[chosen].standing.group:
-                credit -= 1
-            credits[group] = max(-CREDIT_MAX, min(credit, CREDIT_MAX))
-        self._turn.credits = credits
-
-    # Failures.
-
-    def _record_of(self, session: int) -> TrackRecord:
-        records = self._workers.state.workers[session].track_records
-        return records.setdefault(self._name, TrackRecord())
-
-    def _records(self, offers: Offers) -> Iterator[tuple[int, TrackRecord]]:
-        """Yield the track records that exist. A worker gets one with its first setback."""
-        for session in offers:
-            record = self._workers.state.workers[session].track_records.get(self._name)
-            if record is not None:
-                yield session, record
-
-    def _failing(self, candidates: Offers) -> set[int]:
-        """Return the workers that fail clearly more than the best one, until they next succeed."""
-        records = dict(self._records(candidates))
-        best_rate = 0.0  # A worker without a record has never failed.
-        if len(records) == len(candidates):
-            best_rate = min((record.failure_rate for record in records.values()), default=0.0)
+    def _ejected(self, candidates: Candidates) -> set[int]:
+        """Return the candidates that are ejected, compared with the best of them."""
+        all_stats = self._stats_among(candidates)
+        best_rate = 0.0  # A worker without stats has never failed.
+        if len(all_stats) == len(candidates):
+            best_rate = min((stats.failure_rate for stats in all_stats.values()), default=0.0)
         return {
             session
-            for session, record in records.items()
-            if record.failed_last and record.failure_rate > best_rate + FAILURE_MARGIN
+            for session, stats in all_stats.items()
+            if stats.failed_last and stats.failure_rate > best_rate + EJECTION_MARGIN
         }
 
-    def _eligible(self) -> Offers:
-        return _best_ranked(self._understanding(Declines()))
+    def _penalties(self, session: int) -> list[float]:
+        """Return when each of a worker's current penalties ends, in ascending order."""
+        stats = self._workers.state.workers[session].outlier_stats.get(self._name)
+        if stats is None:
+            return []
+        return stats.penalties[bisect_right(stats.penalties, self._now) :]
 
-    def failing_nodes(self) -> tuple[str, ...]:
-        """Return the names of the nodes that only get trial tasks, and have had one lately."""
-        # Only a successful trial clears a worker. If the function's tasks stop coming after a brief
-        # overload, `doctor` would name a healthy worker until the next one, perhaps for days.
-        names = []
-        for session in sorted(self._failing(self._eligible())):
-            worker = self._workers.state.workers[session]
-            if self._now < worker.track_records[self._name].next_trial + FAILING_WINDOW:
-                names.append(worker.spec.node_name)
-        return tuple(names)
+    def _deficit(self, session: int) -> float:
+        """Return the number of tasks by which a worker's group is behind its share."""
+        group = self._schedulable[session].standing.group
+        return self._scheduling.deficits.get(group, 0.0)
 
-    def _is_worse(self, session: int) -> bool:
-        others = self._eligible()
-        others.pop(session, None)
-        if not others:
-            return False
-        average = fsum(record.failure_rate for _, record in self._records(others)) / len(others)
-        return self._record_of(session).failure_rate > WORSE_FACTOR * average + WORSE_MARGIN
+    def _stats(self, session: int) -> OutlierStats:
+        """Return a worker's stats, which this creates at its first failure or decline."""
+        by_function = self._workers.state.workers[session].outlier_stats
+        return by_function.setdefault(self._name, OutlierStats())
 
-    def _rests(self, session: int) -> list[float]:
-        """Return the ends of the rests that a worker's slots are in."""
-        record = self._workers.state.workers[session].track_records.get(self._name)
-        return [] if record is None else record.rests[bisect_right(record.rests, self._now) :]
-
-    def _trial_time(self, session: int, task: TaskRecord, sound: Offers) -> float:
-        """Return when a failing worker may get a task as a trial. `sound` has those not failing."""
-        next_trial = self._record_of(session).next_trial
-        failed_on = task.routing.failed_on
-        if session in failed_on and any(other not in failed_on for other in sound):
-            # Don't spend another of its attempts here, as long as others are getting tasks done.
-            return max(next_trial, self._turn.succeeded_at + TRIAL_BACKOFF.maximum)
-        return next_trial
-
-    def trial_times(self) -> Iterator[float]:
-        """Yield the uptimes at which `place` may find a worker although nothing else changes."""
-        yield from self._turn.departed.values()  # We stop waiting for a worker to restart.
-        for session, record in self._records(self._offers):
-            yield from self._rests(session)[:1]  # The next slot that a failure occupies is freed.
-            if record.failed_last and record.failure_rate > FAILURE_MARGIN:
-                # The worker may count as failing, so yield both times that `_trial_time` can be.
-                yield record.next_trial
-                yield self._turn.succeeded_at + TRIAL_BACKOFF.maximum
-
-    def _back_off(self, record: TrackRecord) -> None:
-        do_others_succeed = self._turn.succeeded_at > record.failing_since
-        record.trials += 1
-        if not do_others_succeed:
-            record.trials = min(record.trials, TRIALS_IN_DOUBT)
-        record.is_worse = False  # The trial decides that anew.
-        record.next_trial = self._now + TRIAL_BACKOFF.delay(record.trials)
-        record.skips_until = self._turn.assignments + TURNS_SKIPPED
-
-    def note_failure(self, session: int) -> None:
-        """Count a failure against a worker, so that the others get the next tasks (rule 3)."""
-        record = self._record_of(session)
-        record.failure_rate += OUTCOME_WEIGHT * (1 - record.failure_rate)
-        if not record.failed_last:  # A new streak of failures restarts the trials' backoff.
-            record.failed_last = True
-            record.trials = 0
-            record.failing_since = self._now
-        record.next_trial = self._now + TRIAL_BACKOFF.delay(record.trials)
-        record.skips_until = self._turn.assignments + TURNS_SKIPPED
-
-        record.is_worse = self._is_worse(session)
-        record.rests = self._rests(session)  # Drop those that are over.
-        slots = self._workers.declarations[self._name][session].concurrency
-        if record.is_worse and len(record.rests) < min(slots, limits.TASK_CONCURRENCY_MAX):
-            # Keep a slot occupied, or a worker that fails quickly would get the most tasks.
-            insort(record.rests, self._now + min(REST_FACTOR * self._turn.duration, REST_MAX))
-
-    def note_success(self, session: int, attempt: AssignedAttempt) -> None:
-        """Update the function's mean duration, and end the worker's streak of failures (rule 3)."""
-        if attempt.assigned_at is not None:
-            duration = self._now - attempt.assigned_at
-            average = self._turn.duration or duration
-            self._turn.duration = average + OUTCOME_WEIGHT * (duration - average)
-        self._turn.succeeded_at = self._now
-        record = self._workers.state.workers[session].track_records.get(self._name)
-        if record is not None:
-            record.failure_rate *= 1 - OUTCOME_WEIGHT
-            record.failed_last = False
-            record.has_declined = False
-
-
-def _best_ranked(offers: Offers) -> Offers:
-    best = min((each.standing.rank for each in offers.values()), default=0)
-    return {session: each for session, each in offers.items() if each.standing.rank == best}
+    def _stats_among(self, candidates: Candidates) -> dict[int, OutlierStats]:
+        """Return the stats of those candidates that have any, by session."""
+        found = {}
+        for session in candidates:
+            stats = self._workers.state.workers[session].outlier_stats.get(self._name)
+            if stats is not None:
+                found[session] = stats
+        return found

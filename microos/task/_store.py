@@ -336,7 +336,7 @@ class TaskStore:
 
     def status_of(self, id: str, task: TaskRecord) -> TaskStatus:
         status = task.status(id)
-        if task.state == "queued" and task.name not in self.state_machine.workers.offers:
+        if task.state == "queued" and task.name not in self.state_machine.workers.schedulable:
             return replace(status, error=no_worker_message(task.name))
         declines = task.routing.declines
         if task.state == "queued" and declines.fingerprints:

@@ -224,7 +224,7 @@ class TaskTimer:
         self._unserved_since = {
             name: self._unserved_since.get(name, now)
             for name in self._state_machine.tasks.queues
-            if name not in self._state_machine.workers.offers
+            if name not in self._state_machine.workers.schedulable
         }
         next_check = inf
         for name, since in self._unserved_since.items():

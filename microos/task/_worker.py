@@ -402,10 +402,10 @@ class TaskWorker:
 
         # The attempt stays in `attempts` until its outcome has been committed.
         outcome = self._outcome_of(assignment, end)
-        asks_ahead = is_quick and permit is not None
+        asks_to_prefetch = is_quick and permit is not None
         report = OutcomeReport(
             operation=FinishAttempt(
-                assignment.id, assignment.name, assignment.fence, outcome, asks_ahead
+                assignment.id, assignment.name, assignment.fence, outcome, asks_to_prefetch
             ),
             timeline=state.session.timeline,
             on_done=partial(self._forget, state, assignment.fence),

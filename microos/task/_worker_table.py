@@ -19,10 +19,10 @@ BURST_DURATION = 0.1
 """A rate limit allows this many seconds' worth of starts at once, and at least one."""
 
 ATTEMPTS_PER_PROCESS = 8
-"""The most attempts that a worker holds for each child, including those assigned ahead."""
+"""The most attempts that a worker holds for each child, including those prefetched."""
 
-AHEAD_WINDOW = 0.5
-"""Seconds within which a responsive worker starts or hands back a task that was assigned ahead."""
+PREFETCH_WINDOW = 0.5
+"""Seconds within which a responsive worker starts or hands back a task that was prefetched."""
 
 RESTART_WAIT = 60.0
 """Seconds for which a worker's code is expected back after the worker has left."""
@@ -42,10 +42,10 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     """The keys of the compensations that are waiting for this cancelled attempt to end."""
     priority: int = 0
     may_wait_until: float = 0.0
-    """On the uptime, if it was assigned ahead."""
+    """On the uptime, if it was prefetched."""
 
 
-class TrackRecord(msgspec.Struct, array_like=True, gc=False):
+class OutlierStats(msgspec.Struct, array_like=True, gc=False):
     """How one function fares on one worker (`_placement.py`). Times are on the uptime."""
 
     failure_rate: float = 0.0
@@ -58,12 +58,12 @@ class TrackRecord(msgspec.Struct, array_like=True, gc=False):
     next_trial: float = 0.0
     has_declined: bool = False
     """Whether the worker has declined a task since it last succeeded."""
-    skips_until: Number = 0
-    """The value of `FunctionTurn.assignments` up to which other free workers may go first."""
-    is_worse: bool = False
+    deprioritized_until: Number = 0
+    """The value of `SchedulingState.assignments` up to which the worker may score worse."""
+    is_degraded: bool = False
     """Whether the failure rate was well above the other workers' at the last failure."""
-    rests: list[float] = []
-    """For each slot that a failure keeps occupied, when it becomes free, in ascending order."""
+    penalties: list[float] = []
+    """When each penalty ends, in ascending order. Until then, it occupies a permit."""
 
 
 class WorkerRecord(msgspec.Struct, array_like=True):
@@ -73,11 +73,13 @@ class WorkerRecord(msgspec.Struct, array_like=True):
     attempts: dict[int, AssignedAttempt] = {}
     """By fencing number, in ascending order."""
     last_fence: Number = 0
-    track_records: dict[str, TrackRecord] = {}
+    outlier_stats: dict[str, OutlierStats] = {}
     """By function."""
 
 
-class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
+class SchedulingState(msgspec.Struct, array_like=True, gc=False):
+    """What the assigner and `_placement.py` remember about one function."""
+
     last_fence: Number = 0
     """The function's latest assignment. The function with the lowest has waited the longest."""
     rate_time: float = 0.0
@@ -85,7 +87,7 @@ class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
     assignments: Number = 0
     succeeded_at: float = -inf
     """The uptime at which any worker last completed a task."""
-    credits: dict[str, float] = {}
+    deficits: dict[str, float] = {}
     """The number of tasks by which each group of a split is behind its share."""
     duration: float = 0.0
     """A moving average of the seconds for which a completed task occupies its worker."""
@@ -107,7 +109,8 @@ class FunctionTurn(msgspec.Struct, array_like=True, gc=False):
 class WorkerTableState(msgspec.Struct, array_like=True):
     workers: dict[int, WorkerRecord] = {}
     """By session."""
-    turns: dict[str, FunctionTurn] = {}
+    scheduling: dict[str, SchedulingState] = {}
+    """By function."""
     stalled: dict[str, float] = {}
     """The functions whose queued tasks can't start, with the uptime until which that will last.
 
@@ -126,7 +129,7 @@ class WorkerTable:
         self._running_on: Counter[tuple[int, str]] = Counter()
         self._processes_on: Counter[int] = Counter()
         self._isolated_on: Counter[int] = Counter()
-        self.offers: dict[str, dict[int, FunctionSpec]] = {}
+        self.schedulable: dict[str, dict[int, FunctionSpec]] = {}
         """For each function, the active workers that declare it, oldest session first."""
         self.declarations: dict[str, dict[int, FunctionSpec]] = {}
         """The same, but including the paused workers, which may be back in a moment."""
@@ -143,7 +146,7 @@ class WorkerTable:
     def _index(self, session: int) -> None:
         worker = self.state.workers[session]
         self._count_pool(worker, 1)
-        indexes = [self.declarations] if worker.is_paused else [self.declarations, self.offers]
+        indexes = [self.declarations] if worker.is_paused else [self.declarations, self.schedulable]
         for index in indexes:
             for name, function in _by_name(worker.spec).items():
                 by_session = index.get(name, {}) | {session: function}
@@ -152,7 +155,7 @@ class WorkerTable:
     def _unindex(self, session: int) -> None:
         worker = self.state.workers[session]
         self._count_pool(worker, -1)
-        indexes = [self.declarations] if worker.is_paused else [self.declarations, self.offers]
+        indexes = [self.declarations] if worker.is_paused else [self.declarations, self.schedulable]
         for index in indexes:
             for name in _by_name(worker.spec):
                 del index[name][session]
@@ -183,14 +186,14 @@ class WorkerTable:
             worker.is_paused = False
             self._index(session)
             names = {function.name for function in spec.functions}
-            for name in sorted(worker.track_records.keys() - names):
-                del worker.track_records[name]
+            for name in sorted(worker.outlier_stats.keys() - names):
+                del worker.outlier_stats[name]
         for function in self.state.workers[session].spec.functions:
-            turn = self.state.turns.setdefault(function.name, FunctionTurn())
+            scheduling = self.state.scheduling.setdefault(function.name, SchedulingState())
             if function.rate is not None:
                 # If a deployment has raised the rate, the wait for the old one is cut short.
                 longest_wait = max(BURST_DURATION, 1 / function.rate)
-                turn.rate_time = min(turn.rate_time, now + longest_wait)
+                scheduling.rate_time = min(scheduling.rate_time, now + longest_wait)
         self.state.stalled.clear()
 
     def pause(self, session: int, generation: int) -> bool:
@@ -210,16 +213,18 @@ class WorkerTable:
         """Remove a worker whose attempts have all been released."""
         self._unindex(session)
         for function in self.state.workers.pop(session).spec.functions:
-            self.state.turns[function.name].note_departure(function.fingerprint, now)
+            self.state.scheduling[function.name].note_departure(function.fingerprint, now)
 
     def forget_undeclared(self, now: float) -> None:
         """Drop the scheduling state of functions that no worker declares. Cost: O(functions)."""
         # Keep it while a worker may be restarting, or while past starts count against its rate
         # limit, which must hold even if the function's only worker is replaced.
-        self.state.turns = {
-            name: turn
-            for name, turn in self.state.turns.items()
-            if name in self.declarations or turn.rate_time > now or turn.expected_back(now)
+        self.state.scheduling = {
+            name: scheduling
+            for name, scheduling in self.state.scheduling.items()
+            if name in self.declarations
+            or scheduling.rate_time > now
+            or scheduling.expected_back(now)
         }
 
     @property
@@ -242,8 +247,8 @@ class WorkerTable:
     def deployed_code(self, name: str, now: float) -> set[str]:
         """Return the fingerprints of a function's workers, and of those that may be restarting."""
         running = {each.fingerprint for each in self.declarations.get(name, {}).values()}
-        turn = self.state.turns.get(name)
-        return running if turn is None else running | turn.expected_back(now)
+        scheduling = self.state.scheduling.get(name)
+        return running if scheduling is None else running | scheduling.expected_back(now)
 
     def add_decline(
         self, task: TaskRecord, session: int, now: float, *, is_declared: bool
@@ -298,7 +303,7 @@ class WorkerTable:
             for name, until in self.state.stalled.items()
             if until > now
             and name not in changed_queues
-            and self.offers[name].keys().isdisjoint(self._freed)
+            and self.schedulable[name].keys().isdisjoint(self._freed)
         }
         self._freed.clear()
 
@@ -307,7 +312,7 @@ class WorkerTable:
 
         Returns infinity if that takes an event other than the passing of time.
         """
-        if name not in self.offers:
+        if name not in self.schedulable:
             return inf
         function = self._newest_declaration(name)
         if function.global_concurrency and self._running[name] >= function.global_concurrency:
@@ -315,37 +320,37 @@ class WorkerTable:
         if function.rate is None:
             return -inf
         tolerance = max(0.0, BURST_DURATION - 1 / function.rate)
-        return self.state.turns[name].rate_time - tolerance
+        return self.state.scheduling[name].rate_time - tolerance
 
     def _newest_declaration(self, name: str) -> FunctionSpec:
         """Return the declaration whose cluster-wide limits apply, even during a deployment."""
-        return next(reversed(self.offers[name].values()))
+        return next(reversed(self.schedulable[name].values()))
 
     def has_capacity(
-        self, session: int, function: FunctionSpec, *, is_isolated: bool, resting: int = 0
+        self, session: int, function: FunctionSpec, *, is_isolated: bool, penalties: int = 0
     ) -> bool:
         """Return whether a worker has room for a task.
 
         Args:
             is_isolated: Whether the task was running on several workers that died. A worker gets
                 only one such task at a time, so that the culprit can't take the others with it.
-            resting: The number of slots that count as occupied although nothing runs in them.
+            penalties: The number of permits that count as taken although nothing runs under them.
         """
         if is_isolated and self._isolated_on[session]:
             return False
         worker = self.state.workers[session]
-        processes = self._processes_on[session] + resting
+        processes = self._processes_on[session] + penalties
         if function.uses_process and processes >= self.process_capacity(worker.spec):
             return False
-        return self._running_on[session, function.name] + resting < function.concurrency
+        return self._running_on[session, function.name] + penalties < function.concurrency
 
-    def has_room_ahead(
+    def has_room_to_prefetch(
         self, session: int, function: FunctionSpec, priority: int, now: float
     ) -> bool:
         """Return whether a task may wait on a worker whose child processes are all busy."""
         # During a deployment, the newest worker's cluster-wide limits apply to the old ones too.
         newest = self._newest_declaration(function.name)
-        if not (function.may_be_assigned_ahead and newest.may_be_assigned_ahead):
+        if not (function.may_be_prefetched and newest.may_be_prefetched):
             return False
         processes = self.process_capacity(self.state.workers[session].spec)
         limit = ATTEMPTS_PER_PROCESS * processes
@@ -377,18 +382,18 @@ class WorkerTable:
         worker.last_fence = fence
         self.sessions[fence] = session
         self._count(session, attempt, 1)
-        turn = self.state.turns[name]
-        turn.last_fence = fence
+        scheduling = self.state.scheduling[name]
+        scheduling.last_fence = fence
         if (rate := self._newest_declaration(name).rate) is not None:
-            turn.rate_time = max(turn.rate_time, now) + 1 / rate
+            scheduling.rate_time = max(scheduling.rate_time, now) + 1 / rate
 
     def refund_rate(self, name: str, fence: int) -> None:
         """Give back a start that didn't happen, unless a later one has been timed from it."""
-        turn = self.state.turns[name]
-        if name not in self.offers or turn.last_fence != fence:
+        scheduling = self.state.scheduling[name]
+        if name not in self.schedulable or scheduling.last_fence != fence:
             return
         if (rate := self._newest_declaration(name).rate) is not None:
-            turn.rate_time -= 1 / rate
+            scheduling.rate_time -= 1 / rate
 
     def attempt(self, fence: int) -> AssignedAttempt | None:
         session = self.sessions.get(fence)

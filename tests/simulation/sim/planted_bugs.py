@@ -1229,7 +1229,7 @@ PLANTED_BUGS = (
         name="leaves-tasks-beside-idle-workers",
         breaks="A command assigns only one task of each function, however much capacity is free.",
         module="microos.task._assigner",
-        text="heapreplace(order, (turns[name].last_fence, queue))",
+        text="heapreplace(order, (scheduling[name].last_fence, queue))",
         replacement="heappop(order)",
         scenario="tasks",
         violates=("safety task.assignment",),
@@ -1256,8 +1256,8 @@ PLANTED_BUGS = (
         name="lets-an-idle-function-save-up-its-rate",
         breaks="After a quiet period, a function's tasks start in a burst.",
         module="microos.task._worker_table",
-        text="max(turn.rate_time, now) + 1 / rate",
-        replacement="turn.rate_time + 1 / rate",
+        text="max(scheduling.rate_time, now) + 1 / rate",
+        replacement="scheduling.rate_time + 1 / rate",
         scenario="tasks",
         violates=("safety task.rate",),
     ),
@@ -1376,16 +1376,16 @@ PLANTED_BUGS = (
         module="microos.task._permits",
         text="return request.has_slot",
         replacement="return True",
-        scenario="tests/unit/task/test_assigning_ahead.py::"
+        scenario="tests/unit/task/test_prefetching.py::"
         "test_kills_and_pauses_cause_no_extra_run_and_lose_no_task",
     ),
     PlantedBug(
         name="keeps-tasks-behind-a-slow-one",
-        breaks="Tasks that were assigned ahead wait for a stuck worker while another is free.",
+        breaks="Tasks that were prefetched wait for a stuck worker while another is free.",
         module="microos.task._permits",
         text="timeout(WAIT_MAX)",
         replacement="timeout(1000)",
-        scenario="tests/unit/task/test_assigning_ahead.py::"
+        scenario="tests/unit/task/test_prefetching.py::"
         "test_tasks_behind_a_slow_one_move_to_another_worker_at_no_cost",
     ),
     PlantedBug(

@@ -87,7 +87,7 @@ def test_a_lagging_member_shows_a_worker_no_attempt_that_it_has_seen_end() -> No
         await start_worker(cluster)
         leader = cluster[cluster.leader()].tasks
         follower = (cluster.leader() + 1) % 3
-        (session,) = leader._store.state_machine.workers.offers["mailer.send"]
+        (session,) = leader._store.state_machine.workers.schedulable["mailer.send"]
 
         async def poll(tasks: Any, position: int) -> Any:
             return await feeds[tasks._store].poll(

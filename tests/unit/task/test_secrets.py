@@ -154,7 +154,7 @@ def test_a_draining_worker_still_says_which_functions_take_secrets() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster.stop, 1)
-            await cluster.wait_until(lambda: not workers.offers, 1.0)
+            await cluster.wait_until(lambda: not workers.schedulable, 1.0)
             assert (await handle.details()).arguments == {0: MASK}
 
     run_cluster(scenario, 2, services=lambda index: [shop] * index)

@@ -30,10 +30,10 @@ from microos._base.types import SessionId
 from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.task._current import running_attempt
 from microos.task._entry import TasksChanged
-from microos.task._placement import FAILURE_MARGIN
+from microos.task._placement import EJECTION_MARGIN
 from microos.task._record import FINISHED, Declines, TaskRecord, id_of, task_key
 from microos.task._state_machine import TaskStateMachine
-from microos.task._worker_table import TrackRecord
+from microos.task._worker_table import OutlierStats
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.support.simulator.checkers.events import EventChecker
 
@@ -152,21 +152,21 @@ class TaskChecker:
         table = self._state_machine.workers
         claims = {
             session: (-function.standing.rank, function.standing.share)
-            for session, function in table.offers.get("shop.work", {}).items()
+            for session, function in table.schedulable.get("shop.work", {}).items()
             if not table.state.workers[session].is_suspected
         }
         records = {
-            session: table.state.workers[session].track_records.get("shop.work", TrackRecord())
+            session: table.state.workers[session].outlier_stats.get("shop.work", OutlierStats())
             for session in claims
         }
         for session, claim in claims.items():
             worker = table.state.workers[session]
             record = records[session]
             excess = record.failure_rate - min(each.failure_rate for each in records.values())
-            keeps_failing = record.failed_last and excess > FAILURE_MARGIN
+            keeps_failing = record.failed_last and excess > EJECTION_MARGIN
             may_idle = claim < max(claims.values()) or keeps_failing
             busy = sum(each.function.name == "shop.work" for each in worker.attempts.values())
-            busy += sum(until > self._state_machine.uptime for until in record.rests)
+            busy += sum(until > self._state_machine.uptime for until in record.penalties)
             if busy < CONCURRENCY and not may_idle:
                 self._fail("assignment", f"a task is queued beside {worker}")
 

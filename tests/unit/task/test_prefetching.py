@@ -113,7 +113,7 @@ def test_tasks_behind_a_slow_one_move_to_another_worker_at_no_cost() -> None:
 
 
 @pytest.mark.sim
-def test_slow_tasks_are_not_assigned_ahead() -> None:
+def test_slow_tasks_are_not_prefetched() -> None:
     async def scenario(cluster: Cluster) -> None:
         await backlog(cluster, ["brief"] * 5)
         machine = Machine(cluster, 1)
@@ -192,7 +192,9 @@ def test_kills_and_pauses_cause_no_extra_run_and_lose_no_task(seed: int) -> None
 def finish_quickly(driver: Driver) -> None:
     id = driver.running()[0]
     outcome = AttemptOutcome("succeeded")
-    driver.apply(FinishAttempt(id, driver[id].name, driver[id].fence, outcome, asks_ahead=True))
+    driver.apply(
+        FinishAttempt(id, driver[id].name, driver[id].fence, outcome, asks_to_prefetch=True)
+    )
 
 
 def busy_worker(**options: Any) -> Driver:
@@ -231,7 +233,7 @@ def test_quick_tasks_do_not_starve_another_function() -> None:
     assert driver.running()[0] == "other"
 
 
-def test_a_function_at_its_own_limit_does_not_keep_others_from_being_assigned_ahead() -> None:
+def test_a_function_at_its_own_limit_does_not_keep_others_from_being_prefetched() -> None:
     driver = Driver()
     quick = FunctionSpec(NAME, 64, uses_process=True, max_interruptions=5)
     driver.register(1, quick, FunctionSpec("mailer.other", 1, uses_process=True), processes=2)
@@ -246,7 +248,7 @@ def test_a_function_at_its_own_limit_does_not_keep_others_from_being_assigned_ah
     assert driver.running() == ["running", "1", "2", "3"]
 
 
-def test_a_retry_is_not_assigned_ahead() -> None:
+def test_a_retry_is_not_prefetched() -> None:
     driver = busy_worker(attempts=3)
     failed = driver.running()[0]
     driver.finish(failed, "failed")
