@@ -23,6 +23,7 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.security.access import LEEWAY, Identity
 from microos._base.telemetry.log_record import log_event
@@ -81,9 +82,9 @@ class ExternalProvider:
 
         self._threads = trio.CapacityLimiter(4)
         """Bounds the abandoned download threads that a hung provider can tie up."""
-        self._download_requested = trio.Event()
+        self._download_requested = ResettableEvent()
         """Set when a token needs a key that isn't cached."""
-        self._download_finished = trio.Event()
+        self._download_finished = ResettableEvent()
         """What such a token waits for.
 
         It stays set during the cooldown and while the provider is down, so that the token fails
@@ -197,8 +198,8 @@ class ExternalProvider:
             if self._failure or self._download_requested.is_set():
                 await clock.sleep(COOLDOWN)
             if not self._failure:
-                self._download_finished = trio.Event()
-                self._download_requested = trio.Event()
+                self._download_finished.clear()
+                self._download_requested.clear()
                 with clock.timeout_at(self._downloaded_at + REFRESH_INTERVAL):
                     await self._download_requested.wait()
 

@@ -15,6 +15,7 @@ from math import inf
 
 import trio
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.security.access import Identity, acts_for_itself
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
@@ -51,13 +52,13 @@ class ServiceToken:
         self._secrets = secrets
         self._issuer = issuer
 
-        self._is_valid = trio.Event()
-        """Set while the token is valid. An invalidation replaces it with a new event."""
+        self._is_valid = ResettableEvent()
+        """Set while the token is valid."""
         self._recent_tokens: deque[str] = deque(maxlen=RECENT_TOKENS_MAX)
         """Our latest tokens, by which `renewed` recognizes a rejected one as our own."""
         self.has_tried = trio.Event()
         """Set after the first attempt to obtain the token."""
-        self._must_renew = trio.Event()
+        self._must_renew = ResettableEvent()
         """Set when the token must be replaced early."""
 
     async def run(self) -> None:
@@ -65,8 +66,8 @@ class ServiceToken:
         # An earlier attempt could fail, and leave a ready node without a token until the retry.
         await self._kernel.readiness.wait_ready()
         while True:
-            # Replace the event first, so that an invalidation during the renewal isn't missed.
-            self._must_renew = trio.Event()
+            # Clear the event first, so that an invalidation during the renewal isn't missed.
+            self._must_renew.clear()
             try:
                 identity = await self._renew()
                 delay = RENEW_AFTER * (identity.expires - self._clock.wall())
@@ -143,10 +144,7 @@ class ServiceToken:
         if not isinstance(error, UnknownKeyError):
             self._access.own = None
 
-        # A trio event can't be cleared, so replace it. If it isn't set, tasks may be waiting on it,
-        # and replacing it would strand them.
-        if self._is_valid.is_set():
-            self._is_valid = trio.Event()
+        self._is_valid.clear()
         self._must_renew.set()
 
     def _lacks_new_scopes(self, own: Identity) -> bool:

@@ -5,9 +5,9 @@ There is nothing to do at shutdown, because the tracker drops the declarers that
 
 from __future__ import annotations
 
-import trio
 from msgspec.structs import replace
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._kernel.kernel import Kernel
@@ -30,7 +30,7 @@ class DeclaredInstance:
         self._registry = registry
         self._request = request
         self._declarer = (kernel.node_id, kernel.local.boot)
-        self._changed = trio.Event()
+        self._changed = ResettableEvent()
         self._problem = ""
         self._is_withdrawn = False
 
@@ -61,7 +61,7 @@ class DeclaredInstance:
         self._request = replace(located, id=declared_id(located), declarers=(self._declarer,))
         while kernel.members.health.phase != "draining":
             if self._is_up_to_date():
-                self._changed = trio.Event()
+                self._changed.clear()
                 await self._changed.wait()
             else:
                 await self._try_update()

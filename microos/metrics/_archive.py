@@ -18,6 +18,7 @@ from functools import partial
 import msgspec
 import trio
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode_in_order
 from microos._base.telemetry.metric import OVERFLOW
 from microos._base.telemetry.span_recorder import INTERNAL
@@ -76,7 +77,7 @@ class HistoryArchive:
         self._clock = kernel.runtime.clock
         self._bucket = buckets.internal(BUCKET, bytes)
         self._next = _ArchiveWrite()
-        self._is_needed = trio.Event()
+        self._is_needed = ResettableEvent()
         kernel.calls.serve(STORE, self._handle_store)
         kernel.tasks.on_start(self._run)
 
@@ -118,7 +119,7 @@ class HistoryArchive:
                 # Requests that arrive during this write are collected for the next one.
                 write = self._next
                 self._next = _ArchiveWrite()
-                self._is_needed = trio.Event()
+                self._is_needed.clear()
                 await self._write(write)
                 write.ended.set()
 

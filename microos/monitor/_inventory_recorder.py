@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
 
-import trio
 from msgspec.structs import replace
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._kernel.kernel import Kernel
@@ -49,7 +49,7 @@ class InventoryRecorder:
         self._clock = kernel.runtime.clock
         self._discovery = discovery
         self._inventory = inventory
-        self._changed = trio.Event()
+        self._changed = ResettableEvent()
         self._due = inf
         """When the next outage will have lasted long enough to be recorded."""
         self._is_full = False
@@ -83,7 +83,7 @@ class InventoryRecorder:
             with self._clock.timeout_at(self._due):
                 await self._changed.wait()
             await self._clock.sleep(BATCH_WINDOW)
-            self._changed = trio.Event()
+            self._changed.clear()
             self._due = inf
             if not log.leads():
                 continue

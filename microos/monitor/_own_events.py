@@ -17,6 +17,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import Health
@@ -124,7 +125,7 @@ class ClientEventSender:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._queue: deque[tuple[float, OwnEvent]] = deque(maxlen=QUEUE_MAX)
-        self._changed = trio.Event()
+        self._changed = ResettableEvent()
         self._is_enabled = trio.Event()
         """Set once the client has turned out not to be a short-lived script."""
         self._observer = OwnEventObserver(kernel, self._add)
@@ -159,7 +160,7 @@ class ClientEventSender:
         self._kernel.members.health.set_has_events()
         await self._clock.sleep_until(ready_at + START_DELAY)
         while True:
-            self._changed = trio.Event()
+            self._changed.clear()
             try:
                 await self._send()
             except MicroosError:

@@ -30,8 +30,8 @@ from collections import deque
 from typing import Annotated, Any
 
 import msgspec
-import trio
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder
 from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.types import NodeId
@@ -91,7 +91,7 @@ class PlatformEvents:
         self._writer = writer
         self._log = log
         self._queue: deque[_PlatformEvent] = deque()
-        self._changed = trio.Event()
+        self._changed = ResettableEvent()
         self._members: dict[NodeId, GossipMember] = {}
         self._ready = OwnEventObserver(kernel, self._add_own).ready
 
@@ -123,7 +123,7 @@ class PlatformEvents:
         await self._ready.wait()
         await self._clock.sleep(START_DELAY)
         while True:
-            self._changed = trio.Event()
+            self._changed.clear()
             batch = self._take()
             if batch:
                 try:

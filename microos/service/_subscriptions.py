@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import trio
 from msgspec.structs import replace
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.security.access import (
     EXTERNAL_PREFIX,
     REGISTER_PREFIX,
@@ -62,7 +63,7 @@ class HttpSubscriptions:
         self._router = router
         self._auth = auth
         self._subscribed: dict[RegistrationKey, Registration] = {}
-        self._changed = trio.Event()
+        self._changed = ResettableEvent()
         self._running: dict[DurableSubscription, tuple[WebhookForwarder, list[GroupConsumer]]] = {}
         self._problems: set[tuple[str, str]] = set()
         """The groups and reasons that have been logged, and still apply."""
@@ -139,7 +140,7 @@ class HttpSubscriptions:
         await self._kernel.log.caught_up.wait()
         try:
             while not self._kernel.shutdown.leases.stopping.is_reached:
-                self._changed = trio.Event()
+                self._changed.clear()
                 self._reconcile()
                 await self._wait_for_change()
             await trio.Event().wait()  # The last deliveries still use the client.

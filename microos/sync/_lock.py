@@ -36,6 +36,7 @@ import trio
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.process import forks
 from microos._base.python.arguments import require_seconds, require_str
 from microos._base.security.access import AuditContext
@@ -567,7 +568,7 @@ class Lock(Handle):
         """Whether the request to join the queue is known to have been applied."""
         self._is_revoked = False
         """Whether the Raft log has dropped this owner, which may happen before it has a lease."""
-        self._changed = trio.Event()
+        self._changed = ResettableEvent()
         """Wakes `_wait_for_turn`, which replaces it before each wait."""
         self._lease: Lease | None = None
         """The lease, once the block has been entered."""
@@ -821,7 +822,7 @@ class Lock(Handle):
                 waiting, it could be granted the lock without noticing, and never use it.
         """
         while self._token is None and not session.lost and not self._is_revoked:
-            self._changed = trio.Event()
+            self._changed.clear()
             next_check = self._clock.now() + session.ttl
             with self._clock.timeout_at(min(deadline, next_check)) as scope:
                 await self._changed.wait()

@@ -13,9 +13,8 @@ from collections.abc import Callable
 from math import inf
 from typing import NoReturn
 
-import trio
-
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.timing.clock import Clock
 
 EARLY_WAKEUP_WINDOW = 0.02
@@ -36,7 +35,7 @@ class Alarm:
         self._wake = wake
         self._armed = -1.0
         self._postponed_at = -inf
-        self._moved = trio.Event()
+        self._moved = ResettableEvent()
 
     def moved(self) -> None:
         """Re-check the deadline. Drivers call this after every step of their core."""
@@ -54,7 +53,7 @@ class Alarm:
 
     async def run(self) -> NoReturn:
         while True:
-            self._moved = trio.Event()
+            self._moved.clear()
             self._armed = self._deadline()
             with self._clock.timeout_at(self._armed):
                 await self._moved.wait()

@@ -25,6 +25,7 @@ from pkgutil import resolve_name
 import trio
 from msgspec.structs import astuple
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.python.internals import warn_of_change
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
@@ -91,7 +92,7 @@ class RunnerUser:
         self._environment = dict(os.environ)
         self._origins = _served_modules(uses_django=self._pool.application.uses_django)
         self._name = ""
-        self._changed = trio.Event()
+        self._changed = ResettableEvent()
         self._starting = trio.Lock()
 
     def start(self) -> None:
@@ -159,7 +160,7 @@ class RunnerUser:
         on_task_module.append(wake)
         try:
             while True:
-                self._changed = trio.Event()
+                self._changed.clear()
                 standings = {name: astuple(self._eligibility.standing(name)) for name in services}
                 try:
                     await self._registry.update(

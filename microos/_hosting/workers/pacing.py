@@ -9,8 +9,7 @@ one that has really ended loses its links, and is soon declared dead.
 
 from __future__ import annotations
 
-import trio
-
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import without_suspicions
@@ -33,7 +32,7 @@ class ReadPacer:
         self._clock = kernel.runtime.clock
         self._idle_interval = idle_interval
         self._news_at = self._clock.now()
-        self._news = trio.Event()
+        self._news = ResettableEvent()
         self._siblings: set[str] | None = None
         """The node IDs in the last read, or None if any node's news may matter."""
         self._members = {each.node_id: each for each in kernel.members.all()}
@@ -79,7 +78,7 @@ class ReadPacer:
             await self._clock.sleep_until(now + seconds)
         with self._clock.timeout_at(read_at):
             await self._news.wait()
-        self._news = trio.Event()
+        self._news.clear()
 
     def _is_idle(self, seen: Registrations) -> bool:
         """Return whether no process is coming or going, and gossip would tell us if one did."""

@@ -724,7 +724,7 @@ class CallDriver:
         self.handlers.draining = True
         with self.scheduler.timeout_at(until):
             while not self._has_drained():
-                self.handlers.progressed = trio.Event()
+                self.handlers.progressed.clear()
                 await self.handlers.progressed.wait()
         self.cancel_handlers()
 

@@ -7,9 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
-import trio
-
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.concurrency.task_pool import JobRunner
 from microos._base.overload.shedding import Admission, LoadShedder
 from microos._kernel.calls.call_streams import CallStreams
@@ -78,7 +77,7 @@ class HandlerSupervisor:
         self.scopes: dict[Cancellable, bool] = {}
         """The cancel scope of each running handler, and whether shutdown waits for it."""
         self.draining = False
-        self.progressed = trio.Event()
+        self.progressed = ResettableEvent()
         """Set to prompt `CallDriver.drain` to recheck whether draining is complete."""
         self.rejected_count = 0
 

@@ -15,6 +15,7 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 import trio
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.timing.clock import Clock
 from microos._kernel.execution.handle import in_node, in_node_now
 from microos.errors import MicroosError
@@ -196,7 +197,7 @@ class TrioScheduler:
         self.nursery: trio.Nursery | None = None
         """The nursery for data connections and streams, or None unless `run` is active."""
         self._soon: list[Callable[[], object]] = []
-        self._has_work = trio.Event()
+        self._has_work = ResettableEvent()
 
     @property
     def is_closed(self) -> bool:
@@ -269,7 +270,7 @@ class TrioScheduler:
             async with trio.open_nursery() as self.nursery:
                 while True:
                     await self._has_work.wait()
-                    self._has_work = trio.Event()
+                    self._has_work.clear()
                     # Whatever these functions schedule waits for the next round, so that they can't
                     # keep the other tasks from running.
                     functions = self._soon

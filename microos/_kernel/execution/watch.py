@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, TypeVar
 
-import trio
-
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.iterator import ClosableIterator, Release
 
@@ -22,7 +21,7 @@ class _WatchSignal:
     """A watch's change signal, kept separate so that abandoned watches can be garbage collected."""
 
     def __init__(self) -> None:
-        self.changed = trio.Event()
+        self.changed = ResettableEvent()
         self.changed.set()
         self.is_stale = True
         """Whether the reader has yet to receive the latest state."""
@@ -126,7 +125,7 @@ class Watch(ClosableIterator[T]):
             # There is no `await` from here on, so a cancellation can't lose the change.
             is_newer = signal.is_stale
             signal.is_stale = False
-            signal.changed = trio.Event()
+            signal.changed.clear()
             # Read the state even if only `check` woke us, because this raises if access is revoked.
             state = self._current()
             if is_newer:

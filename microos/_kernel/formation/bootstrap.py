@@ -10,8 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-import trio
-
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.disk_retry import retry_while_full
@@ -81,7 +80,7 @@ class Bootstrapper:
         self._inbox: deque[tuple[BootstrapMessage, NodeId]] = deque(maxlen=INBOX)
         self._drops = 0
         """The number of messages that a full inbox has dropped."""
-        self._awake = trio.Event()
+        self._awake = ResettableEvent()
         self._found: InitialCluster | None = None
         """The existing cluster that another member has announced, if any."""
 
@@ -130,7 +129,7 @@ class Bootstrapper:
                 return cluster
 
             if not self._inbox:  # More messages may have arrived during a write.
-                self._awake = trio.Event()
+                self._awake.clear()
                 with self._clock.timeout_at(min(self._core.deadline, share_at)):
                     await self._awake.wait()
 

@@ -25,6 +25,7 @@ from math import inf
 import trio
 from msgspec.structs import replace
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._base.security.user_credential import PROOF_SIZE, UserCredential
@@ -112,7 +113,7 @@ class GossipDriver:
 
         self._unsaved_file: MemberFile | None = None
         """The latest member file that has yet to be written."""
-        self._has_unsaved_file = trio.Event()
+        self._has_unsaved_file = ResettableEvent()
 
         self._nursery: trio.Nursery | None = None
         """None unless `run` is active."""
@@ -348,7 +349,7 @@ class GossipDriver:
     async def _save_member_file(self) -> None:
         while True:
             while self._unsaved_file is None:
-                self._has_unsaved_file = trio.Event()
+                self._has_unsaved_file.clear()
                 await self._has_unsaved_file.wait()
             member_file = self._unsaved_file
             self._unsaved_file = None

@@ -20,6 +20,7 @@ from contextlib import suppress
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._kernel.net.handshake import (
     Bye,
     HandshakeConnection,
@@ -120,14 +121,14 @@ class PeerLink:
         self._discards_input = False
         """Whether we have closed the link, and no longer deliver what the peer sends."""
         self._aborted = False
-        self._acknowledged = trio.Event()
-        """Set by the next acknowledgment, or when the reader exits. `round_trip` replaces it."""
+        self._acknowledged = ResettableEvent()
+        """Set by the next acknowledgment, or when the reader exits. `round_trip` clears it."""
 
         # The writer.
         self._writing = trio.CancelScope()
         """The scope of the writes to the current stream, which `switch` cancels."""
-        self._awake = trio.Event()
-        """Set to wake the writer, which creates a new event each time it goes to sleep."""
+        self._awake = ResettableEvent()
+        """Set to wake the writer, which clears it each time it goes to sleep."""
         self._is_writer_idle = False
         """Whether the writer is waiting for data."""
         self._unsent = first_frame
@@ -289,7 +290,7 @@ class PeerLink:
                 await self._write(stream)
             # If the stream broke, wait until it is replaced or the reader ends the link.
             while stream is self.stream and not self.ended:
-                self._awake = trio.Event()
+                self._awake.clear()
                 await self._awake.wait()
 
     async def _write(self, stream: ByteStream) -> None:
@@ -298,7 +299,7 @@ class PeerLink:
             if data:
                 self.replay.record(data)  # Whatever is in `_unsent` needs no recording.
             elif not (self._unsent or self._must_flush):
-                self._awake = trio.Event()
+                self._awake.clear()
                 self._is_writer_idle = True
                 try:
                     await self._awake.wait()
@@ -382,7 +383,7 @@ class PeerLink:
         keepalive_offset = self.replay.sent
         self.send_keepalive()
         while self.replay.acknowledged <= keepalive_offset and not self.ended:
-            self._acknowledged = trio.Event()
+            self._acknowledged.clear()
             await self._acknowledged.wait()
 
     def retire(self) -> None:

@@ -17,8 +17,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 import msgspec
-import trio
 
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder
 from microos._base.failures.exceptions import error_from_name
 from microos._base.timing.clock import Clock, next_second
@@ -139,7 +139,7 @@ class OwnershipProposer:
 
     def __post_init__(self) -> None:
         self._planner: RingPlanner | None = None
-        self._notified = trio.Event()
+        self._notified = ResettableEvent()
 
     def notify(self) -> None:
         """Run the planner now, because the leader, the members or the ring has changed."""
@@ -169,7 +169,7 @@ class OwnershipProposer:
     async def run(self) -> None:
         """Run the planner on the leader after each change, and at least once per second."""
         while True:
-            self._notified = trio.Event()
+            self._notified.clear()
             if not self.leads():
                 self._planner = None
                 await self._notified.wait()

@@ -36,6 +36,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.types import SessionId
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos.errors import MicroosError, RejectedError, UnavailableError
@@ -126,7 +127,7 @@ class KafkaConsumer(GroupConsumer):
         """The errors that await the next commit, by position."""
         self._unreported: dict[int, BrokerFailure | None] = {}
         """Updates for the group state machine, by position. None means the event was handled."""
-        self._has_updates = trio.Event()
+        self._has_updates = ResettableEvent()
 
     def stall(self) -> None:
         """Do nothing, because Kafka's events don't depend on this node's disk."""
@@ -296,7 +297,7 @@ class KafkaConsumer(GroupConsumer):
     async def _send_failure_updates(self) -> None:
         while True:
             await self._has_updates.wait()
-            self._has_updates = trio.Event()
+            self._has_updates.clear()
             while self._unreported:
                 updates = dict([*self._unreported.items()][: limits.EVENT_BATCH_SIZE // 4])
                 failing = tuple(filter(None, updates.values()))

@@ -17,6 +17,7 @@ from math import inf
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.clock import next_second
@@ -113,8 +114,8 @@ class EventLog:
         self.state_machine.keeps_files = (
             kernel.settings.data_dir is not None or kernel.runtime.is_shared
         )
-        self._changed = trio.Event()
-        """Set and replaced whenever the state machine reports a change."""
+        self._changed = ResettableEvent()
+        """Pulsed whenever the state machine reports a change."""
 
         # Closed chunks.
         self.chunk_store = ChunkStore(kernel.runtime.disk, self.state_machine)
@@ -171,8 +172,7 @@ class EventLog:
         elif isinstance(event, PublishingPaused | PublishingResumed) and should_report:
             self._kernel.runtime.observe("event", event)
         self._timer.applied()
-        self._changed.set()
-        self._changed = trio.Event()
+        self._changed.pulse()
 
     def _report_early_removal(self) -> None:
         """Warn that the log has run out of chunks before reaching its retention size."""

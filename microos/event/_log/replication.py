@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.encoding.hashing import xxh3
 from microos._base.overload.window import TransferWindow
@@ -180,7 +181,7 @@ class ChunkReplication:
         self._store = store
 
         # Fetching the chunks that this node lacks.
-        self._wakeup = trio.Event()
+        self._wakeup = ResettableEvent()
         self._has_joined = False
         """Whether this node has joined the cluster, and so knows all of its peers."""
         self._unavailable: set[str] = set()
@@ -271,7 +272,7 @@ class ChunkReplication:
         has_stored = False
         has_checked_all = False
         while True:
-            self._wakeup = trio.Event()
+            self._wakeup.clear()
             # Flush chunks to disk first, because a snapshot from the leader may replace the Raft
             # log entries needed to rebuild them.
             with suppress(StorageError):

@@ -40,6 +40,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.backoff import Backoff
@@ -218,7 +219,7 @@ class _InterestPeer:
 
         # What we tell it.
         self.backlog = backlog
-        self.has_work = trio.Event()
+        self.has_work = ResettableEvent()
         """Wakes the task that sends it updates."""
         self.refresh_at = IMMEDIATELY
         """When to send it an update even if nothing has changed."""
@@ -666,7 +667,7 @@ class SubscriptionDirectory:
                 await self._wait_for_work(peer, peer.refresh_at)
 
     async def _wait_for_work(self, peer: _InterestPeer, until: float) -> None:
-        peer.has_work = trio.Event()
+        peer.has_work.clear()
         with self._clock.timeout_at(until):
             await peer.has_work.wait()
 

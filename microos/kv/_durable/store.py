@@ -28,6 +28,7 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder
 from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.log_record import log_event
@@ -184,8 +185,8 @@ class DurableStore:
         self._expiry = DurableExpiry(kernel, self.state_machine)
 
         # What a member needs in order to respond to other nodes.
-        self._state_changed = trio.Event()
-        """Set, and then replaced, whenever the state machine changes."""
+        self._state_changed = ResettableEvent()
+        """Pulsed whenever the state machine changes."""
         self._recent_changes: deque[_KeyChange] = deque()
         """The changes since `_forgotten_up_to`, oldest first."""
         self._forgotten_up_to = 0
@@ -544,8 +545,7 @@ class DurableStore:
             self._on_snapshot_restored()
 
         self._expiry.applied()
-        self._state_changed.set()
-        self._state_changed = trio.Event()
+        self._state_changed.pulse()
 
     def _on_snapshot_restored(self) -> None:
         """Forget all changes, because a snapshot doesn't say which keys it has replaced."""

@@ -17,10 +17,10 @@ from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
-import trio
 from msgspec.structs import replace
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.timing.alarm import Alarm
 from microos._base.types import NodeId
@@ -183,7 +183,7 @@ class StoreDriver(StoreCoordinator):
         """When operations stop waiting for the next of the members that should be returning."""
         self._announced = _FillProgress()
 
-        self._changed = trio.Event()
+        self._changed = ResettableEvent()
         """Set whenever `is_ready` may have changed."""
         self._alarm = Alarm(self.scheduler, self._deadline, self._wake)
         runtime = kernel.runtime
@@ -267,8 +267,7 @@ class StoreDriver(StoreCoordinator):
     async def wait_ready(self) -> None:
         """Wait, without a timeout, until `is_ready` is true."""
         while not self.is_ready:
-            if self._changed.is_set():
-                self._changed = trio.Event()  # All waiting tasks share one event.
+            self._changed.clear()
             await self._changed.wait()
 
     @property

@@ -26,6 +26,7 @@ from typing import NoReturn
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.backoff import Backoff
@@ -94,7 +95,7 @@ class KeyMirror:
         """If false, restored keys are only mirrored once the predecessor's table is gone."""
         self._has_removed_predecessors = False
         self._is_closed = False
-        self._has_work = trio.Event()
+        self._has_work = ResettableEvent()
         kernel.tasks.on_start(self._run)
 
     @property
@@ -340,7 +341,7 @@ class KeyMirror:
     async def _run(self) -> None:
         try:
             while True:
-                self._has_work = trio.Event()
+                self._has_work.clear()
                 await self._maintain()
                 check_at = next_second(self._clock.now() + CHECK_INTERVAL)
                 with self._clock.timeout_at(inf if self._store is None else check_at):

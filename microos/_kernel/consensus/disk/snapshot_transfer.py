@@ -16,10 +16,10 @@ from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
-import trio
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.encoding.hashing import xxh3
 from microos._base.overload.window import TransferWindow
@@ -102,7 +102,7 @@ class _OutgoingTransfer:
         self.data = data
         self.acknowledged = 0
         """The number of bytes that the follower has, or `FAILED`."""
-        self.moved = trio.Event()
+        self.moved = ResettableEvent()
         self.rewind()
 
     def rewind(self) -> None:
@@ -189,7 +189,7 @@ class SnapshotTransfers:
         while outgoing.acknowledged < len(outgoing.data):
             before = outgoing.acknowledged
             self._fill_window(outgoing)
-            outgoing.moved = trio.Event()
+            outgoing.moved.clear()
             with self._clock.timeout(RESEND_AFTER):
                 await outgoing.moved.wait()
             now = self._clock.now()

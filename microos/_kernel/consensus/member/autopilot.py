@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import trio
-
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
 from microos._base.timing.clock import Clock
 from microos._base.types import NodeId
@@ -41,7 +40,7 @@ class AutopilotDriver:
     count_leaders: Callable[[], int]
 
     def __post_init__(self) -> None:
-        self._notified = trio.Event()
+        self._notified = ResettableEvent()
         self._healthy_since: float | None = None
         """Since when a majority of the voters has been responding, or None if it isn't."""
         self._transfers_while_low = 0
@@ -53,7 +52,7 @@ class AutopilotDriver:
     async def run(self) -> None:
         """Run the autopilot periodically on the leader, and more often during a reconfiguration."""
         while True:
-            self._notified = trio.Event()
+            self._notified.clear()
             if self._transfers_while_low and not self._is_low_on_space():
                 self._transfers_while_low = 0
             if not self.consensus.requests.leads():

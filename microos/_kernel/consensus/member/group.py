@@ -14,6 +14,7 @@ from math import inf
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.timing.clock import next_second
 from microos._base.types import BootId, Index, NodeId, SessionId
 from microos._kernel.calls.capacity import WeightedSemaphore
@@ -77,7 +78,7 @@ class MemberGroup:
 
         self._failover_timeout = parts.transport.links.timeouts.failover
         self.freshness = Freshness(runtime.clock, CONFIRMATION_AGE, self._failover_timeout)
-        self._leader_changed = trio.Event()
+        self._leader_changed = ResettableEvent()
 
         # The driver and the snapshot transfers need each other. The transfers come first, and their
         # callbacks look the driver up when they are called.
@@ -155,7 +156,7 @@ class MemberGroup:
     async def _keep_confirming(self) -> None:
         """Confirm that the replica is complete, every second and after each change of leader."""
         while True:
-            self._leader_changed = trio.Event()
+            self._leader_changed.clear()
             started = self._clock.now()
             if self.leader is not None:
                 with suppress(NoQuorumError):

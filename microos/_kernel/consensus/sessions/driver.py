@@ -57,6 +57,7 @@ import trio
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.duration import DerivedTimeouts
@@ -150,9 +151,9 @@ class SessionManager:
             self._clock, runtime.random("forwarders"), FORWARDER_BACKOFF
         )
 
-        self._renewal_needed = trio.Event()
+        self._renewal_needed = ResettableEvent()
         """Wakes `_keep_alive`, because there is a new leader or a new session."""
-        self._session_added = trio.Event()
+        self._session_added = ResettableEvent()
         """Wakes `_watch_own`, because there is a new session."""
         self._has_logged_hang = False
         """Whether the current hang of the application's event loop has been logged."""
@@ -364,7 +365,7 @@ class SessionManager:
         """Renew all sessions in one message whenever any is due, retrying until acknowledged."""
         while True:
             has_new_leader = self._renewal_needed.is_set()
-            self._renewal_needed = trio.Event()
+            self._renewal_needed.clear()
             now = self._clock.now()
             self._forget_unused()
             own = self._own.values()
@@ -476,7 +477,7 @@ class SessionManager:
     async def _watch_own(self) -> None:
         """Expire each session at its deadline, even if no task is polling its status."""
         while True:
-            self._session_added = trio.Event()
+            self._session_added.clear()
             # Reading `lost` ends an overdue session, which cancels the blocks that depend on it.
             live = [session for session in self._own.values() if not session.lost]
             next_deadline = min((session.gives_up_at for session in live), default=inf)

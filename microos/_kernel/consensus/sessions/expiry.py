@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.sessions.batch import CommandBatch
@@ -112,7 +113,7 @@ class SessionExpiry:
         self._deadlines: dict[SessionId, float] = {}
         self._unsettled: dict[SessionId, None] = {}
         """The sessions whose expiry or checkpoint has been proposed, but not yet applied."""
-        self._deadlines_moved = trio.Event()
+        self._deadlines_moved = ResettableEvent()
         self.nursery: trio.Nursery | None = None
 
     def on_event(self, event: object) -> None:
@@ -163,7 +164,7 @@ class SessionExpiry:
         self._leading = True
         while self._consensus.leads(term):
             wake_at = self._next_check()
-            self._deadlines_moved = trio.Event()
+            self._deadlines_moved.clear()
             with self._clock.timeout_at(wake_at):
                 await self._deadlines_moved.wait()
             self._extend_if_suspended(wake_at)
