@@ -18,6 +18,12 @@ class OrderedSet(dict[T, None]):
 
     Adding a member again doesn't move it. The class derives from `dict`, so that `in`, `len`,
     iteration and `clear` cost no Python call, and are atomic when threads share the set.
+
+    Don't use it as a long queue. A `dict` finds its oldest member by skipping all those that were
+    removed before it, so emptying it from the front takes quadratic time. `OrderedDict` doesn't.
+
+    In a `msgspec.Struct`, give the field `default_factory=OrderedSet`, because msgspec copies only
+    the built-in collections for each instance.
     """
 
     __slots__ = ()

@@ -31,6 +31,7 @@ import msgspec
 from microos._admin.operations import operations
 from microos._admin.parameters import CliSyntax, parse_label
 from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter
+from microos._base.ordered_set import OrderedSet
 from microos._cli import completion
 from microos._cli.groups import Command, CommandGroup
 from microos._cli.target import (
@@ -75,11 +76,11 @@ class CommandTable(Mapping[str, click.Command]):
     def __iter__(self) -> Iterator[str]:
         all_commands = (*LOCAL_COMMANDS, *_custom, *_declared_commands())
         # A group appears once for each of its subcommands, so this is an ordered set.
-        names: dict[str, None] = {}
+        names: OrderedSet[str] = OrderedSet()
         for words in all_commands:
             if words.startswith(self._prefix):
                 next_word = words.removeprefix(self._prefix).split()[0]
-                names[next_word] = None
+                names.add(next_word)
         return iter(names)
 
     def __len__(self) -> int:

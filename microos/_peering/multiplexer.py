@@ -23,6 +23,7 @@ import trio
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.ordered_set import OrderedSet
 from microos._peering.messages import (
     MESSAGE_MAX,
     PART_MAX,
@@ -56,7 +57,7 @@ class Multiplexer:
     """Turns bodies into messages, and back. Its owner limits how many bodies there are."""
 
     def __init__(self) -> None:
-        self._signals: dict[SocketFrame, None] = {}
+        self._signals: OrderedSet[SocketFrame] = OrderedSet()
         self._small: dict[int, _Outgoing] = {}
         self._large: dict[int, _Outgoing] = {}
         self._writer = trio.lowlevel.ParkingLot()
@@ -80,7 +81,7 @@ class Multiplexer:
 
     def signal(self, frame: SocketFrame) -> None:
         """Send a frame ahead of all bodies, unless an equal one is still waiting."""
-        self._signals[frame] = None
+        self._signals.add(frame)
         self._writer.unpark()
 
     @property

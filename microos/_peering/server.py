@@ -15,6 +15,7 @@ import trio
 from microos._base import limits
 from microos._base.concurrency.task_pool import TaskPool
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.ordered_set import OrderedSet
 from microos._base.security.access import EXPORT_SERVICE
 from microos._kernel.kernel import Kernel
 from microos._peering.exports import Exports, rejection
@@ -62,7 +63,7 @@ class PeeringServer:
     def __init__(self, kernel: Kernel, exports: Exports) -> None:
         self._kernel = kernel
         self._exports = exports
-        self._sockets: dict[str, dict[_ServedSocket, None]] = {}
+        self._sockets: dict[str, OrderedSet[_ServedSocket]] = {}
         """The open sockets of each account."""
         self._socket_closed = trio.lowlevel.ParkingLot()
         kernel.shutdown.on_drained(self._drain)
@@ -104,13 +105,13 @@ class PeeringServer:
             return
         if self._is_stopping:
             should_end.set()
-        siblings = self._sockets.setdefault(peer.name, {})
+        siblings = self._sockets.setdefault(peer.name, OrderedSet())
         socket = _ServedSocket(self._kernel, self._exports, authorization, siblings, should_end)
-        siblings[socket] = None
+        siblings.add(socket)
         try:
             await socket.run(receive, send)
         finally:
-            del siblings[socket]
+            siblings.remove(socket)
             if not siblings:
                 del self._sockets[peer.name]
             self._socket_closed.unpark_all()
@@ -137,7 +138,7 @@ class _ServedSocket:
         kernel: Kernel,
         exports: Exports,
         authorization: str,
-        siblings: dict[_ServedSocket, None],
+        siblings: OrderedSet[_ServedSocket],
         should_end: trio.Event,
     ) -> None:
         self._telemetry = kernel.telemetry

@@ -514,7 +514,7 @@ class Gossip:
         for purpose in ("join", "probe", "evidence"):
             state.dialing.pop((address, purpose), None)
         if address in state.joining:
-            del state.joining[address]
+            state.joining.remove(address)
             state.record_join_outcome(address, JoinOutcome(result.outcome, result.node_id))
 
     def _on_dial_ok(self, result: DialCompleted, now: float, *, is_joining: bool) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import Address, BootId
 from microos.gossip import diagnostics
 from microos.gossip.members import MemberEntry, MemberState
@@ -26,7 +27,7 @@ class GracefulLeave:
         self._prober = prober
         self._pings: dict[int, BootId] | None = None
         """Maps each leave ping's sequence number to its target. None unless we are leaving."""
-        self._acks: dict[BootId, None] = {}
+        self._acks: OrderedSet[BootId] = OrderedSet()
         self._needed = 0
         self._until = inf
 
@@ -38,7 +39,7 @@ class GracefulLeave:
         """
         peers = self._state.pick(3, lambda entry: entry.state is MemberState.ALIVE)
         self._pings = {}
-        self._acks = {}
+        self._acks = OrderedSet()
         self._needed = len(peers)
         self._until = now + self._state.settings.leave_timeout
         self._notify_departed()
@@ -101,7 +102,7 @@ class GracefulLeave:
         """Count an ack if it is for a ping that carried the leave announcement."""
         if self._pings is None or self._pings.get(seq) != boot:
             return
-        self._acks[boot] = None
+        self._acks.add(boot)
         if len(self._acks) >= self._needed:
             self._done()
 

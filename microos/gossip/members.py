@@ -28,6 +28,7 @@ from typing import NamedTuple
 import msgspec
 
 from microos._base.encoding.hashing import u64
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import Address, BootId, Incarnation, NodeId
 from microos.gossip.digest import TableDigest, member_hash
 
@@ -282,7 +283,7 @@ class GossipTable:
         self.digest = TableDigest()
         self.ring: list[RingPosition] = []
         """The live members other than leaves, sorted."""
-        self.leaves: dict[NodeId, None] = {}
+        self.leaves: OrderedSet[NodeId] = OrderedSet()
         """The live leaves."""
         self._recent_records: deque[bytes] = deque(maxlen=16)
         self._uplink_candidates: list[RingPosition] | None = None
@@ -389,11 +390,11 @@ class GossipTable:
         if was_in_ring:
             del self.ring[index]
         if was_in_leaves:
-            del self.leaves[entry.node_id]
+            self.leaves.remove(entry.node_id)
         if belongs_in_ring:
             self.ring.insert(index, position)
         if belongs_in_leaves:
-            self.leaves[entry.node_id] = None
+            self.leaves.add(entry.node_id)
         # Any leaf may have different uplinks now, so drop the caches.
         self._uplink_candidates = None
         self._leaves_by_uplink = {}

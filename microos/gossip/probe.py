@@ -21,6 +21,7 @@ from enum import IntEnum
 
 import msgspec
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import Address, BootId, NodeId, RandomSource
 from microos.gossip.messages import Route
 from microos.settings import GossipSettings
@@ -96,9 +97,9 @@ class PendingProbe(msgspec.Struct):
     address: Address
     purpose: ProbePurpose
     verdict_at: float
-    asked: dict[BootId, None] = msgspec.field(default_factory=dict)
+    asked: OrderedSet[BootId] = msgspec.field(default_factory=OrderedSet)
     """The *helpers*: members that were asked to probe the target."""
-    nacks: dict[BootId, None] = msgspec.field(default_factory=dict)
+    nacks: OrderedSet[BootId] = msgspec.field(default_factory=OrderedSet)
     """Helpers that responded with a nack."""
     uses_udp: bool = True
     """False between a leaf and another node, where the link isn't just a fallback."""

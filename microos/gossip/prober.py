@@ -301,7 +301,7 @@ class Prober:
             allowed=time_left_ms,
         )
         for helper in self._choose_helpers(target):
-            probe.asked[helper.boot] = None
+            probe.asked.add(helper.boot)
             self._state.send(helper, request)
 
     def _probe_over_tcp(
@@ -425,13 +425,13 @@ class Prober:
             state.out.emit(diagnostics.UdpBlocked(node_id))
         if node_id not in state.udp_blocked:
             state.try_repair(node_id, now)  # Either side may have missed updates until now.
-        state.udp_blocked[node_id] = None
+        state.udp_blocked.add(node_id)
 
     def _mark_unblocked(self, node_id: NodeId, now: float) -> None:
         state = self._state
         # Losing the affected members doesn't show that UDP works, because they may soon be back.
         patience = 0.0 if node_id in state.udp_blocked else OUTAGE_MEMORY
-        state.udp_blocked.pop(node_id, None)
+        state.udp_blocked.discard(node_id)
         if not self._has_reported_outage:
             return
         for blocked_id in state.udp_blocked:
@@ -551,7 +551,7 @@ class Prober:
         if nack.reason is NackReason.SILENCE:
             # The helper can't reach the target either, but its nack shows that our network works.
             if probe is not None and sender.boot in probe.asked:
-                probe.nacks[sender.boot] = None
+                probe.nacks.add(sender.boot)
         else:
             # Our ping has reached another process than the one that we expected at its address.
             dead_address = self.dead_pings.pop(nack.seq, None)

@@ -21,6 +21,7 @@ from typing import Any
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.timers import TimerHeap
 from microos._base.types import Address, BootId, Incarnation, NodeId, RandomSource
 from microos.gossip import diagnostics
@@ -157,14 +158,14 @@ class GossipState:
         # Reaching other nodes.
         self.linked: dict[NodeId, BootId] = {}
         """The processes to which this node has a link."""
-        self.udp_blocked: dict[NodeId, None] = {}
+        self.udp_blocked: OrderedSet[NodeId] = OrderedSet()
         """Members whose last response to a probe came only over TCP."""
         self.dialing: dict[tuple[Address, str], float] = {}
         """When each pending dial counts as lost, by address and purpose."""
 
         # Joining the cluster.
         self.seeds: dict[Address, Seed] = {}
-        self.joining: dict[Address, None] = {}
+        self.joining: OrderedSet[Address] = OrderedSet()
         """Addresses that are being dialed for a push/pull."""
         self.join_outcomes: dict[Address, JoinOutcome] = {}
         """The outcome of the last join attempt at each address."""

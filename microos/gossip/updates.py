@@ -693,7 +693,7 @@ class UpdateHandler:
         entry = self._state.table.entries[node_id]
         self._state.table.remove(entry)
         self._prober.forget_round_trips(entry.boot)
-        self._state.udp_blocked.pop(node_id, None)
+        self._state.udp_blocked.discard(node_id)
         self._state.queue.discard(("member", entry.node_id))
         self._state.out.emit(diagnostics.MemberReaped(entry.node_id))
 

@@ -19,6 +19,7 @@ from weakref import ref
 import trio
 from msgspec.structs import replace
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry import process_metrics
 from microos._base.telemetry.metric_registry import (
     MetricFamily,
@@ -93,7 +94,7 @@ class ProcessShare:
         return collector_states({"application": False})
 
 
-open_nodes: dict[Kernel, None] = {}
+open_nodes: OrderedSet[Kernel] = OrderedSet()
 """The nodes that the application has open in this process, oldest first."""
 
 os.register_at_fork(after_in_child=open_nodes.clear)

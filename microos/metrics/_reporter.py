@@ -151,11 +151,11 @@ class MetricReporter:
     def reporting_process(self) -> Iterator[None]:
         """Share the reporting of the process's metrics with the other nodes inside such a block."""
         self.reports_process = True  # This outlasts the block, for the node's final counts.
-        open_nodes[self._kernel] = None
+        open_nodes.add(self._kernel)
         try:
             yield
         finally:
-            open_nodes.pop(self._kernel, None)
+            open_nodes.discard(self._kernel)
 
     # This node's own metrics.
 

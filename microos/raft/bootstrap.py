@@ -36,6 +36,7 @@ import msgspec
 
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.encoding.hashing import xxh3
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import jittered
 from microos._base.types import (
     LEAP,
@@ -202,7 +203,7 @@ class _PaxosRound(msgspec.Struct):
     promises: dict[NodeId, _Promise]
     value: InitialCluster | None = None
     """The proposed value, or None while promises are still being collected."""
-    acceptances: dict[NodeId, None] = msgspec.field(default_factory=dict)
+    acceptances: OrderedSet[NodeId] = msgspec.field(default_factory=OrderedSet)
 
 
 class Bootstrap:
@@ -506,7 +507,7 @@ class Bootstrap:
         if round is None or round.ballot != ballot or round.value is None:
             return
         if sender in self._acceptors:
-            round.acceptances[sender] = None
+            round.acceptances.add(sender)
         if len(round.acceptances) >= len(self._acceptors):
             self._finish(round.value, chosen_here=True)
 

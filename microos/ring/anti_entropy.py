@@ -38,6 +38,7 @@ from math import ceil, inf
 import msgspec
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import jittered
 from microos._base.timing.hlc import COUNTER_BITS
 from microos.ring.entry import version_bytes
@@ -100,11 +101,11 @@ class ReplicaFill(msgspec.Struct):
     """The revision of the slot's last change, which a source must have seen in order to count."""
     since: float
     """When the fill started."""
-    unconfirmed: dict[bytes, None]
+    unconfirmed: OrderedSet[bytes]
     """Local entries at or below the GC watermark that no in-sync source has listed yet."""
-    counted: dict[ReplicaOwner, None] = {}
+    counted: OrderedSet[ReplicaOwner] = msgspec.field(default_factory=OrderedSet)
     """The in-sync sources that have been fully merged into this replica."""
-    merged: dict[ReplicaOwner, None] = {}
+    merged: OrderedSet[ReplicaOwner] = msgspec.field(default_factory=OrderedSet)
     """All sources that have been fully merged, whether or not they are in sync."""
 
 
@@ -123,13 +124,13 @@ class AntiEntropy:
         """When to compare those replicas with their sources next, or infinity if not planned."""
         self._out_of_memory_at = -inf
         """The time at which filling a replica last failed for lack of memory."""
-        self._out_of_memory_slots: dict[int, None] = {}
+        self._out_of_memory_slots: OrderedSet[int] = OrderedSet()
         """Slots whose replica couldn't be filled because the store ran out of memory."""
         self.entries_filled = 0
         """The number of entries copied into filling replicas, used to detect progress."""
 
         # Comparing digests.
-        self._comparing: dict[ReplicaOwner, None] = {}
+        self._comparing: OrderedSet[ReplicaOwner] = OrderedSet()
         """Owners with a digest comparison in flight."""
         self._last_compared = context.replica.me
         """The owner that the most recent periodic digest comparison was sent to."""
@@ -139,7 +140,7 @@ class AntiEntropy:
         # Transfers and their flow control.
         self._queued_transfers: deque[SlotTransfer] = deque()
         """Transfers that are waiting to start."""
-        self._busy_slots: dict[int, None] = {}
+        self._busy_slots: OrderedSet[int] = OrderedSet()
         """Slots with a queued or running transfer."""
         self._running_count = 0
         """The number of transfers that have started and not yet ended."""
@@ -163,7 +164,7 @@ class AntiEntropy:
         """The earliest of those times, or infinity if there are no such slots."""
 
         # Purging tombstones.
-        self._purging: dict[int, None] = {}
+        self._purging: OrderedSet[int] = OrderedSet()
         """Slots with a purge in progress."""
         self._last_scanned_slot = -1
         """The slot most recently scanned for purgeable tombstones. At first, it precedes slot 0."""
@@ -236,7 +237,7 @@ class AntiEntropy:
             # A fill starts over, because its sources may have acknowledged more writes before
             # they saw this change.
             self._fills.pop(slot, None)
-            self._out_of_memory_slots.pop(slot, None)
+            self._out_of_memory_slots.discard(slot)
             if replica.ring.replica_sets[slot] and self._needs_fill(slot):
                 self._fills[slot] = ReplicaFill(
                     replica.ring.positions[slot], now, self._unconfirmed_names(slot)
@@ -252,13 +253,13 @@ class AntiEntropy:
         replica_sets = self.replica.ring.replica_sets[slot]
         return self.replica.me in replica_sets[-1] and not self.replica.is_in_sync(slot)
 
-    def _unconfirmed_names(self, slot: int) -> dict[bytes, None]:
+    def _unconfirmed_names(self, slot: int) -> OrderedSet[bytes]:
         """Return the keys that may have been deleted while this node wasn't an owner."""
         replica = self.replica
         if slot in replica.synced:
-            return {}
+            return OrderedSet()
         entries = replica.store.entries(slot)
-        return dict.fromkeys(name for name, entry in entries if replica.is_too_old(slot, entry))
+        return OrderedSet(name for name, entry in entries if replica.is_too_old(slot, entry))
 
     def raise_gc_watermark(self, slot: int, gc_watermark: bytes) -> None:
         """Adopt another replica's GC watermark if it is higher."""
@@ -281,7 +282,7 @@ class AntiEntropy:
         fill = self._fills.get(slot)
         if fill is None or slot in self.replica.synced:
             return False
-        fill.unconfirmed[name] = None
+        fill.unconfirmed.add(name)
         return True
 
     def _update_foreign(self, now: float) -> None:
@@ -358,7 +359,7 @@ class AntiEntropy:
 
     def _complete_fill(self, slot: int) -> None:
         del self._fills[slot]
-        self._out_of_memory_slots.pop(slot, None)
+        self._out_of_memory_slots.discard(slot)
         self.replica.mark_in_sync(slot)
 
     def _has_enough_sources(self, slot: int, fill: ReplicaFill) -> bool:
@@ -422,7 +423,7 @@ class AntiEntropy:
         )
 
     def _compare(self, owner: ReplicaOwner, digests: dict[int, int]) -> None:
-        self._comparing[owner] = None
+        self._comparing.add(owner)
         revision = self.replica.ring.revision
         stamp = self.context.stamp()
         self.context.send_background_request(
@@ -433,7 +434,7 @@ class AntiEntropy:
         self, owner: ReplicaOwner, response: AnyRingResponse | None, now: float
     ) -> None:
         """Handle the response to a digest comparison."""
-        self._comparing.pop(owner, None)
+        self._comparing.discard(owner)
         if not isinstance(response, CompareDigestsResponse):
             return
         unsynced = dict.fromkeys(response.unsynced)
@@ -459,9 +460,9 @@ class AntiEntropy:
         """
         fill = self._fills.get(slot)
         if fill is not None and revision >= fill.position and owner in self._sources(slot):
-            fill.merged[owner] = None
+            fill.merged.add(owner)
             if synced:
-                fill.counted[owner] = None
+                fill.counted.add(owner)
             self._complete_fill_if_ready(slot, now)
 
     def confirm(self, slot: int, names: Iterable[bytes] | None) -> None:
@@ -473,7 +474,7 @@ class AntiEntropy:
             fill.unconfirmed.clear()
         else:
             for name in names:
-                fill.unconfirmed.pop(name, None)
+                fill.unconfirmed.discard(name)
 
     def is_filling(self, slot: int) -> bool:
         return slot in self._fills
@@ -482,7 +483,7 @@ class AntiEntropy:
         """Record how many fetched entries were stored, and whether the store ran out of memory."""
         self.entries_filled += stored
         if is_full:
-            self._out_of_memory_slots[slot] = None
+            self._out_of_memory_slots.add(slot)
             self._out_of_memory_at = now
 
     def _measure_page(self, entries: int, size: int) -> None:
@@ -500,7 +501,7 @@ class AntiEntropy:
     def transfer_ended(self, transfer: SlotTransfer, now: float) -> None:
         """Retire a finished transfer and start the next one."""
         self._running_count -= 1
-        self._busy_slots.pop(transfer.slot, None)
+        self._busy_slots.discard(transfer.slot)
         self._begin_transfers()
         if not self._running_count:
             self._pacers.clear()
@@ -587,7 +588,7 @@ class AntiEntropy:
 
     def _pull(self, slot: int, owner: ReplicaOwner) -> None:
         if slot not in self._busy_slots and self.replica.me in self.replica.ring.all_owners[slot]:
-            self._busy_slots[slot] = None
+            self._busy_slots.add(slot)
             self._queued_transfers.append(SlotPull(self, slot, owner))
 
     # Slot handover.
@@ -607,7 +608,7 @@ class AntiEntropy:
             return
         owners = [owner for owner in self.replica.ring.current(slot) if self.context.is_up(owner)]
         if owners:
-            self._busy_slots[slot] = None
+            self._busy_slots.add(slot)
             self._queued_transfers.append(
                 SlotHandover(self, slot, self.context.random.choice(owners))
             )
@@ -662,7 +663,7 @@ class AntiEntropy:
         cutoff = self._purge_cutoff(pressure, now)
         tombstones = replica.store.old_tombstones(slot, before=cutoff)
         if tombstones:
-            self._purging[slot] = None
+            self._purging.add(slot)
             TombstonePurge(self, slot, owners, tombstones[: limits.KV_PAGE_NAMES]).begin()
 
     def _purge_cutoff(self, pressure: float, now: float) -> bytes:
@@ -680,7 +681,7 @@ class AntiEntropy:
 
     def purge_ended(self, slot: int) -> None:
         """Record that a purge has finished, successfully or not."""
-        del self._purging[slot]
+        self._purging.remove(slot)
 
     def check(self) -> None:
         """Assert the invariants."""

@@ -31,6 +31,7 @@ from __future__ import annotations
 
 from msgspec import field
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId, Version
 from microos.errors import (
@@ -110,14 +111,14 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
     """The number of owners that have, or may have, stored the entry being accepted."""
     _outcome: object = None
     """The result to report once a quorum has accepted the entry."""
-    _tried_ballots: dict[bytes, None] = field(default_factory=dict)
+    _tried_ballots: OrderedSet[bytes] = field(default_factory=OrderedSet)
     """Ballots under which an owner may have stored the caller's write."""
     _conflicts: int = 0
     _rejected_generation: int = -1
     """The last phase in which an owner rejected the ballot."""
     _restart_at: float = 0.0
     """When to abandon that phase."""
-    _full_owners: dict[ReplicaOwner, None] = field(default_factory=dict)
+    _full_owners: OrderedSet[ReplicaOwner] = field(default_factory=OrderedSet)
     """Owners that rejected the entry because they are out of memory."""
 
     def __post_init__(self) -> None:
@@ -222,7 +223,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             self._wake_by(self._restart_at)
             self._owner_failed(owner, now)
         elif code & ReplicaCode.FULL:
-            self._full_owners[owner] = None
+            self._full_owners.add(owner)
             self._owner_failed(owner, now)
         elif self._accepting is None:
             self._on_promised(owner, response, now)
@@ -264,7 +265,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             return
         if self._acks == 0:
             # No owner has stored anything under this ballot, so it can never take effect.
-            self._tried_ballots.pop(self._ballot, None)
+            self._tried_ballots.discard(self._ballot)
         if self._is_out_of_memory():
             self._fail(now)
             return
@@ -305,7 +306,7 @@ class ConditionalWrite(RingOperation, eq=False, kw_only=True):
             error = uncertain_error() if self._tried_ballots else mismatch
             self._finish_at_quorum(newest, error)
         else:
-            self._tried_ballots[self._ballot] = None
+            self._tried_ballots.add(self._ballot)
             entry = assign_ballot(self.entry, self._ballot, newest)
             self._accept(entry, self._result_of(self._ballot))
 

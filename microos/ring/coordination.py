@@ -30,6 +30,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.failures.exceptions import error_from_name
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import NodeId, Version
 from microos.errors import MicroosError, OverloadedError
 from microos.ring.conditional_write import uncertain_error
@@ -95,7 +96,7 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
     increment: Increment | None = None
     links: CoordinatorLinks
     _coordinator: ReplicaOwner | None = None
-    _tried: dict[ReplicaOwner, None] = field(default_factory=dict)
+    _tried: OrderedSet[ReplicaOwner] = field(default_factory=OrderedSet)
     """The forwarders that this attempt has used."""
     _sent: bool = False
     """Whether the coordinator may have written the entry."""
@@ -168,7 +169,7 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
             candidates.insert(0, self.links.forwarder[coordinator.node_id])
         for owner in candidates:
             if owner not in (coordinator, context.me, *self._tried) and context.is_up(owner):
-                self._tried[owner] = None
+                self._tried.add(owner)
                 self._send_to(owner)
                 return
 
@@ -272,7 +273,7 @@ class CoordinateOperation(RingOperation, eq=False, kw_only=True):
             self.context.finish(self, uncertain_error())
             return
         if coordinator is not None and self.context.is_up(coordinator):
-            self._to_retry[coordinator] = None  # Report the coordinator as unresponsive.
+            self._to_retry.add(coordinator)  # Report the coordinator as unresponsive.
         self.context.finish(self, self._no_quorum())
 
 

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import BootId, NodeId, RandomSource, Revision, Version, is_in_region
 from microos.errors import (
     MicroosError,
@@ -765,7 +766,7 @@ class StoreCore:
         """Respond to the polls that have changes to report or have timed out."""
         store = self.replica.store
         changed = store.changed
-        store.changed = {}
+        store.changed = OrderedSet()
         self._watchers.notify(changed)
         for poll in self._watchers.take(self.now):
             heads = self._heads_of(poll.keys)
@@ -1146,7 +1147,7 @@ class StoreCore:
             self._under_replicated = self.ring.under_replicated(self._in_sync_epochs)
         return self._under_replicated
 
-    def report(self) -> tuple[Revision, dict[int, None]]:
+    def report(self) -> tuple[Revision, OrderedSet[int]]:
         """Return the ring revision and the migrating slots that this node is ready to own."""
         return self.ring.revision, self.replica.ready
 

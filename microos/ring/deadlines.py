@@ -40,6 +40,7 @@ class DeadlineQueue(Generic[K]):
         assert 0.0 < tick < inf
         self._tick = tick
         self._buckets: dict[int, dict[K, None]] = {}
+        """The keys that are due at each tick. This is a hot path, hence the plain dicts."""
         self._order: list[int] = []
         """A min-heap that contains every key of `_buckets` exactly once."""
         self._buckets_max = BUCKETS_MIN

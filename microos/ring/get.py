@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 from msgspec import field
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import Backoff
 from microos.errors import NoQuorumError
 from microos.ring.entry import is_conditional, is_newer
@@ -47,14 +48,14 @@ class GetOperation(RingOperation, eq=False):
     _replica_sets: ReplicaSets = ()
     _entries: dict[ReplicaOwner, bytes | None] = field(default_factory=dict)
     """The entry that each owner returned, or None if it has none."""
-    _unsynced: dict[ReplicaOwner, None] = field(default_factory=dict)
+    _unsynced: OrderedSet[ReplicaOwner] = field(default_factory=OrderedSet)
     """Owners that responded from a replica that is not in sync."""
     _rest: list[ReplicaOwner] = field(default_factory=list)
     """Owners that haven't been queried yet."""
     _repairing: bytes | None = None
     """The entry that read repair is writing to a quorum."""
     _yields: int = 0
-    _full_owners: dict[ReplicaOwner, None] = field(default_factory=dict)
+    _full_owners: OrderedSet[ReplicaOwner] = field(default_factory=OrderedSet)
     """Owners that rejected the read repair because they are out of memory."""
 
     def _begin(self, now: float) -> None:
@@ -125,9 +126,9 @@ class GetOperation(RingOperation, eq=False):
         in_sync = not response.code & (ReplicaCode.UNSYNCED | ReplicaCode.BEHIND)
         self.votes.add(owner, synced=in_sync)
         if in_sync:
-            self._unsynced.pop(owner, None)
+            self._unsynced.discard(owner)
         else:
-            self._unsynced[owner] = None
+            self._unsynced.add(owner)
         if self.votes.done or (self.consistency_one and in_sync):
             self._decide(now)
         elif not self._outstanding:
@@ -154,7 +155,7 @@ class GetOperation(RingOperation, eq=False):
         self.votes.failed(owner)
         if not self.consistency_one and owner in self._unsynced:
             # Forget its earlier response, or `_is_possible` would count on it to catch up.
-            del self._unsynced[owner]
+            self._unsynced.remove(owner)
             del self._entries[owner]
         if not (self.consistency_one or self._is_possible()):
             self._give_up(now)
@@ -250,7 +251,7 @@ class GetOperation(RingOperation, eq=False):
         """
         # Restart only once for each owner, or owners that disagree would cause an endless loop.
         is_new = owner not in self._full_owners
-        self._full_owners[owner] = None
+        self._full_owners.add(owner)
         votes = QuorumTracker(self._replica_sets)
         for full_owner in self._full_owners:
             votes.add(full_owner)

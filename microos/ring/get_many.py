@@ -170,7 +170,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
                 self._results[index] = None if entry is None else to_wire(entry, now_ms)
 
     def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
-        self._outstanding.pop(owner, None)
+        self._outstanding.discard(owner)
         self._end_if_complete()
 
     def _owner_failed(self, owner: ReplicaOwner, now: float) -> None:

@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId, RandomSource, Version
 from microos.errors import LimitError, MicroosError, NoQuorumError, OverloadedError
@@ -122,9 +123,9 @@ class RingOperation(msgspec.Struct, eq=False):
     awaited_revision: int | None = None
     """The ring revision to wait for before the next attempt, or None if not waiting."""
     votes: QuorumTracker = NO_VOTES
-    _outstanding: dict[ReplicaOwner, None] = {}
+    _outstanding: OrderedSet[ReplicaOwner] = msgspec.field(default_factory=OrderedSet)
     """Owners that haven't responded yet."""
-    _to_retry: dict[ReplicaOwner, None] = {}
+    _to_retry: OrderedSet[ReplicaOwner] = msgspec.field(default_factory=OrderedSet)
     """Owners to retry after the backoff delay."""
     _retries: int = 0
 
@@ -151,7 +152,7 @@ class RingOperation(msgspec.Struct, eq=False):
 
     def on_response(self, owner: ReplicaOwner, response: AnyRingResponse, now: float) -> None:
         """Handle a response that belongs to the current phase."""
-        self._outstanding.pop(owner, None)
+        self._outstanding.discard(owner)
         code = response.code
         if code & ReplicaCode.WRONG_BOOT:
             is_needed = len(self.context.ring.current(self.slot)) < limits.RING_REPLICAS
@@ -174,7 +175,7 @@ class RingOperation(msgspec.Struct, eq=False):
 
     def on_no_response(self, owner: ReplicaOwner, sent: bool, now: float) -> None:
         """Handle a failed request. If `sent` is true, the owner may have executed it."""
-        self._outstanding.pop(owner, None)
+        self._outstanding.discard(owner)
         if sent:
             self._mark_sent()
         if self.context.is_up(owner):
@@ -202,7 +203,7 @@ class RingOperation(msgspec.Struct, eq=False):
     def _send_retries(self, now: float) -> None:
         """Repeat the failed requests, stopping if the outcome of one of them ends the phase."""
         to_retry = self._to_retry
-        self._to_retry = {}
+        self._to_retry = OrderedSet()
         generation = self.generation
         for owner in to_retry:
             if self.generation != generation:
@@ -275,11 +276,11 @@ class RingOperation(msgspec.Struct, eq=False):
                 self._send_to(owner)
 
     def _send_to(self, owner: ReplicaOwner) -> None:
-        self._outstanding[owner] = None
+        self._outstanding.add(owner)
         self.context.send_request(self, owner, self._request(owner, self.context.stamp()))
 
     def _schedule_retry(self, owner: ReplicaOwner, now: float) -> None:
-        self._to_retry[owner] = None
+        self._to_retry.add(owner)
         self._wake_by(now + RETRY_BACKOFF.delay(self._retries))
         self._retries += 1
 

@@ -33,6 +33,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos.ring.entry import (
     HEADER_SIZE,
     NO_VERSION,
@@ -103,11 +104,11 @@ class Replica:
         self.store = store
         self.stamps = stamps
         self.ring = Ring()
-        self.synced: dict[int, None] = {}
+        self.synced: OrderedSet[int] = OrderedSet()
         """Slots for which this node is a current owner with an in-sync replica."""
         self._current_count = 0
         """The number of slots that have this node as a current owner."""
-        self.ready: dict[int, None] = {}
+        self.ready: OrderedSet[int] = OrderedSet()
         """Migrating slots for which this node is a next owner and has caught up."""
         self.is_frozen = False
         """Whether the replicas have been saved, after which they must not acknowledge anything."""
@@ -147,11 +148,11 @@ class Replica:
         if has_been_reset and not self._has_last_copy(ring, slot):
             self.store.drop(slot)
         if self._still_votes(ring, slot):
-            self.synced[slot] = None
+            self.synced.add(slot)
         else:
-            self.synced.pop(slot, None)
+            self.synced.discard(slot)
         # Being ready only holds for one position. This comes last because the checks above use it.
-        self.ready.pop(slot, None)
+        self.ready.discard(slot)
 
     def _discard_promises(self, changed_slots: set[int]) -> None:
         """Forget the slots' promises, since ballots from an older ring are rejected anyway."""
@@ -206,9 +207,9 @@ class Replica:
     def mark_in_sync(self, slot: int) -> None:
         """Mark the replica as in sync for the slot's latest replica sets."""
         if self.me in self.ring.next(slot):
-            self.ready[slot] = None
+            self.ready.add(slot)
         if self.me in self.ring.current(slot):
-            self.synced[slot] = None
+            self.synced.add(slot)
 
     # Reads in this process.
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from msgspec import field
 
+from microos._base.ordered_set import OrderedSet
 from microos.ring.messages import ReplicaCode, RingRequest, ScanKeysRequest, ScanKeysResponse
 from microos.ring.operation import RETRY_BACKOFF, RingOperation
 from microos.ring.quorum import QuorumTracker
@@ -83,7 +84,7 @@ class ScanOperation(RingOperation, eq=False):
 
         self.slot = slot  # If the scan times out, its error names this slot's owners.
         if not self._outstanding:
-            self._to_retry = dict.fromkeys(ring.holdings)
+            self._to_retry = OrderedSet(ring.holdings)
             self._wake_by(now + RETRY_BACKOFF.initial)
 
     def _first_slot_without_quorum(self) -> int | None:

@@ -29,6 +29,7 @@ from typing import Any
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
 
 from microos._base.encoding.hashing import xxh3
+from microos._base.ordered_set import OrderedSet
 from microos.ring.deadlines import DeadlineQueue
 from microos.ring.entry import (
     EVICTABLE,
@@ -100,14 +101,14 @@ class EntryStore:
         """The names of all live values, excluding tombstones."""
         self._evictable: OrderedDict[bytes, int] = OrderedDict()
         """The slot of each evictable value by name, least recently used first."""
-        self._peeked: dict[bytes, None] = {}
+        self._peeked: OrderedSet[bytes] = OrderedSet()
         """The evictable values that `peek` has returned, and that are yet to be marked as used."""
         self.evicted = 0
         """The number of values evicted since startup."""
 
         self.watched: Container[bytes] = ()
         """The names of the keys that some node is watching. `StoreCore` sets this."""
-        self.changed: dict[bytes, None] = {}
+        self.changed: OrderedSet[bytes] = OrderedSet()
         """The watched keys whose entries have changed. `StoreCore` drains this after reading it."""
 
         # While the store is mirrored (`mirror.py`), the driver sets these.
@@ -152,13 +153,13 @@ class EntryStore:
         """Like `use`, but thread-safe, because it leaves the LRU list to `apply_peeks`."""
         entry = self.get(slot, name, now)
         if name in self._evictable:
-            self._peeked[name] = None
+            self._peeked.add(name)
         return entry
 
     def apply_peeks(self) -> None:
         """Mark the values that `peek` has returned as recently used."""
         peeked = self._peeked
-        self._peeked = {}
+        self._peeked = OrderedSet()
         for name in list(peeked):  # Another thread may be about to add one more.
             if name in self._evictable:
                 self._evictable.move_to_end(name)
@@ -259,7 +260,7 @@ class EntryStore:
         if not is_newer(entry, stored):
             return False
         if name in self.watched:
-            self.changed[name] = None
+            self.changed.add(name)
         if self.unpublished is not None:
             self.unpublished[name] = slot  # `Replica.peek` relies on this preceding the change.
 
@@ -371,7 +372,7 @@ class EntryStore:
         entries = self._slots[slot]
         del entries[name]
         if name in self.watched:
-            self.changed[name] = None
+            self.changed.add(name)
         if not entries:
             del self._slots[slot]
 

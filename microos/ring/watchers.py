@@ -16,6 +16,7 @@ from math import inf
 from typing import NamedTuple
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import NodeId
 from microos.ring.deadlines import DeadlineQueue
 from microos.ring.messages import PollKeysRequest, ReplicaCode, WatchKeysRequest
@@ -62,13 +63,13 @@ class ChangeStreamTable:
 
     def __init__(self) -> None:
         self._streams: dict[NodeId, KeyChangeStream] = {}
-        self._by_name: dict[bytes, dict[KeyChangeStream, None]] = {}
+        self._by_name: dict[bytes, OrderedSet[KeyChangeStream]] = {}
         self._count = 0
         """The number of watched keys, summed over all streams."""
         self._timers: DeadlineQueue[KeyChangeStream] = DeadlineQueue()
-        self._deferred: dict[bytes, None] = {}
+        self._deferred: OrderedSet[bytes] = OrderedSet()
         self._deferred_until = inf
-        self.ready: dict[KeyChangeStream, None] = {}
+        self.ready: OrderedSet[KeyChangeStream] = OrderedSet()
         """Streams whose pending poll is ready for a response. Callers must not modify this."""
 
     @property
@@ -100,7 +101,7 @@ class ChangeStreamTable:
             if name not in stream.slots:
                 self._count += 1
             stream.slots[name] = slot
-            self._by_name.setdefault(name, {})[stream] = None
+            self._by_name.setdefault(name, OrderedSet()).add(stream)
             self._mark_changed(stream, name)  # The next poll reports the key's current state.
         return ReplicaCode.OK
 
@@ -120,7 +121,7 @@ class ChangeStreamTable:
         stream.poll = handle
         self._set_timer(stream, now + min(request.wait_ms / 1000.0, POLL_SECONDS))
         if stream.changed:
-            self.ready[stream] = None
+            self.ready.add(stream)
         return True
 
     def notify(self, names: Iterable[bytes]) -> None:
@@ -131,13 +132,13 @@ class ChangeStreamTable:
 
     def defer(self, name: bytes, now: float) -> None:
         """Report a key again later, because its state isn't known yet."""
-        self._deferred[name] = None
+        self._deferred.add(name)
         self._deferred_until = min(self._deferred_until, now + DEFER_SECONDS)
 
     def take(self, now: float) -> Iterator[CompletedPoll]:
         """Complete the polls that are ready."""
         ready = self.ready
-        self.ready = {}
+        self.ready = OrderedSet()
         for stream in ready:
             handle = stream.poll
             stream.poll = None
@@ -156,13 +157,13 @@ class ChangeStreamTable:
         """Complete the polls that have timed out, and close the streams that have expired."""
         if now >= self._deferred_until:
             self.notify(self._deferred)
-            self._deferred = {}
+            self._deferred = OrderedSet()
             self._deferred_until = inf
         for stream in self._timers.due(now):
             if stream.poll is None:
                 self._close(stream)
             else:
-                self.ready[stream] = None
+                self.ready.add(stream)
 
     @property
     def deadline(self) -> float:
@@ -172,14 +173,14 @@ class ChangeStreamTable:
     def _mark_changed(self, stream: KeyChangeStream, name: bytes) -> None:
         stream.changed[name] = None
         if stream.poll is not None:
-            self.ready[stream] = None
+            self.ready.add(stream)
 
     def _remove(self, stream: KeyChangeStream, names: Iterable[bytes]) -> None:
         for name in names:
             if stream.slots.pop(name, None) is not None:
                 self._count -= 1
                 stream.changed.pop(name, None)
-                del self._by_name[name][stream]
+                self._by_name[name].remove(stream)
                 if not self._by_name[name]:
                     del self._by_name[name]
 
@@ -188,7 +189,7 @@ class ChangeStreamTable:
         self._timers.remove(stream, stream.timer)
         self._remove(stream, list(stream.slots))
         if stream.poll is not None:
-            self.ready[stream] = None
+            self.ready.add(stream)
 
     def _set_timer(self, stream: KeyChangeStream, at: float) -> None:
         self._timers.remove(stream, stream.timer)

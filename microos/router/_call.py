@@ -677,7 +677,7 @@ def _route_retry(encoded: EncodedCall, failure: MicroosError, now: float) -> Rou
     call = encoded.call
     retry_state = encoded.retry_state
     endpoint = encoded.endpoint
-    declined = retry_state.declined
+    declined: dict[str, None] = retry_state.declined
     if call._may_have_run and call.idempotent:
         declined = declined | endpoint.not_idempotent
     was_shed = is_overload(failure)

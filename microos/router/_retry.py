@@ -37,6 +37,7 @@ Reliability Engineering" (2016), ch. 22, retries.
 from __future__ import annotations
 
 from microos._base.failures.exceptions import is_overload, is_raised_as
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import Backoff
 from microos._base.types import RandomSource
 from microos.errors import (
@@ -79,7 +80,7 @@ class RetryState:
         """Maps each node tried so far to whether it responded. An error counts as a response.
         Untried nodes are preferred, followed by those that responded.
         """
-        self.declined: dict[str, None] = {}
+        self.declined: OrderedSet[str] = OrderedSet()
         """Nodes that are draining or lack the endpoint, and so won't be tried again."""
 
     def failed(self, node: str, error: MicroosError) -> None:
@@ -91,7 +92,7 @@ class RetryState:
         elif isinstance(error, RemoteError):
             self._handler_failure = error
         if has_declined(error):
-            self.declined[node] = None
+            self.declined.add(node)
 
     @property
     def has_spare_attempt(self) -> bool:

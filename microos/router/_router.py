@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 from microos._base.concurrency import shared_state
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.span_recorder import current_span
 from microos._kernel.execution.handle import Handle
 from microos.errors import MicroosError, RemoteError, UnavailableError
@@ -140,9 +141,11 @@ class Router(Handle):
             selector = endpoint.select(selector, key, tags)
             # Steer a retry away from the earlier instances, as if none of them had responded.
             tried = {choice.instance.node: False for choice in earlier}
-            declined: dict[str, None] = {}
+            declined: OrderedSet[str] = OrderedSet()
             if among is not None:
-                declined = {each: None for each in endpoint.service.instances if each not in among}
+                declined = OrderedSet(
+                    each for each in endpoint.service.instances if each not in among
+                )
                 tried |= dict.fromkeys(declined, False)  # This makes a split fall back.
             if after is not None and after._was_shed:
                 best = endpoint.choose_with_room(now, key, selector, tried, declined)

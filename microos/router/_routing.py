@@ -11,6 +11,7 @@ from typing import Any
 
 from microos._base import limits
 from microos._base.concurrency import shared_state
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.durations import CallDurations
 from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.telemetry.trace_context import RemoteParent
@@ -76,7 +77,7 @@ class Routing:
         """The policies by pattern. The default one ensures that every endpoint has a match."""
         self._services: dict[str, RoutedService] = {}
         self._endpoints: dict[str, RoutedEndpoint] = {}
-        self._seen_services: dict[str, None] = {}
+        self._seen_services: OrderedSet[str] = OrderedSet()
         """The names of the services that have been in the catalog, oldest first."""
         self.splits: dict[str, TrafficSplit] = {}
         """The traffic splits of all services, by split name."""
@@ -370,9 +371,9 @@ class Routing:
 
     def _remember_services(self) -> None:
         for name in self._discovery.services():
-            self._seen_services[name] = None
+            self._seen_services.add(name)
         while len(self._seen_services) > limits.ROUTER_SERVICES:
-            del self._seen_services[next(iter(self._seen_services))]
+            self._seen_services.remove(next(iter(self._seen_services)))
 
     def update_registered(self, name: str, before: tuple[Instance, ...]) -> None:
         """Refresh a service with registered instances, which change while the members don't."""

@@ -166,7 +166,9 @@ class RpcConnection:
         drain.
         """
         self._untaken: dict[int, None] = {}
-        """Calls whose last frame is still in `_frames`, and so can't have reached the peer yet."""
+        """Calls whose last frame is still in `_frames`, and so can't have reached the peer yet.
+        Every call passes through here, hence the plain dict.
+        """
         # Partially received responses don't count toward the node-wide buffer limit, because load
         # shedding never drops responses to outgoing calls.
         self._partial_responses: BodyReassembler[ResponseFrame] = BodyReassembler(ReassemblyTotal())

@@ -710,12 +710,12 @@ class _StreamPermission:
         """The error with which a change of the rules has denied the call, if one has."""
 
     def __enter__(self) -> None:
-        self._access.stream_checks[self._on_rules_changed] = None
+        self._access.stream_checks.add(self._on_rules_changed)
         if self._identity is not None:
             self._access.streams[self._abort] = self._identity.token  # Called if it is revoked.
 
     def __exit__(self, *_: object) -> None:
-        del self._access.stream_checks[self._on_rules_changed]
+        self._access.stream_checks.remove(self._on_rules_changed)
         self._access.streams.pop(self._abort, None)
 
     def _on_rules_changed(self) -> None:

@@ -29,6 +29,7 @@ import trio
 
 from microos._base import limits
 from microos._base.failures.exceptions import release_frames, unwrap_group
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import log_event, safe_str
 from microos._base.timing.backoff import Backoff
 from microos._kernel.execution.portal.activity import Activity
@@ -102,7 +103,7 @@ class LeaderTasks:
         self._clock = kernel.runtime.clock
         self._observe = kernel.runtime.observe
         self._stopping = kernel.shutdown.leases.stopping
-        self._leases: dict[Lease, None] = {}
+        self._leases: OrderedSet[Lease] = OrderedSet()
         self._stopping.on_reached(self._stop)
 
     def add(self, tasks: Sequence[BoundLeaderTask]) -> None:
@@ -234,7 +235,7 @@ class LeaderTasks:
         log_event(
             self._observe, "info", "sync.leader_task_started", task=task.election, token=lease.token
         )
-        self._leases[lease] = None
+        self._leases.add(lease)
         try:
             with self._stopping.cancels(), handover:
                 if task.takes_lease:
@@ -246,4 +247,4 @@ class LeaderTasks:
             # Cancellation doesn't stop a thread, and resigning now would let two nodes run at once.
             await activity.wait_ended()
         finally:
-            del self._leases[lease]
+            self._leases.remove(lease)

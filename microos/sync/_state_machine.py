@@ -42,6 +42,7 @@ from itertools import islice
 import msgspec
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos._base.security.audit import AuditSnapshot, AuditTrail
 from microos._base.types import FencingToken, SessionId, pack_position
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError
@@ -149,11 +150,11 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     def __init__(self) -> None:
         self._locks: dict[_Key, _LockState] = {}
         """The locks that have at least one owner."""
-        self._claims_by_session: dict[SessionId, dict[tuple[_Key, int], None]] = {}
+        self._claims_by_session: dict[SessionId, OrderedSet[tuple[_Key, int]]] = {}
         """The key and the owner number of each session's claims."""
         self._last_token = FencingToken(0)
         """The token of the most recent grant of any lock."""
-        self._revoked: dict[_Owner, None] = {}
+        self._revoked: OrderedSet[_Owner] = OrderedSet()
         """The owners that most recently lost a lock by force, oldest first.
 
         A waiter whose node skips both the grant and the forced release, because it restores a
@@ -293,10 +294,10 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
 
     def _remember_revoked(self, claimant: _Owner) -> None:
         """Record an eviction for a node that restores a snapshot, and so misses `LockLost`."""
-        self._revoked[claimant] = None
+        self._revoked.add(claimant)
         if len(self._revoked) > limits.FORCED_RELEASES:
             oldest = next(iter(self._revoked))
-            del self._revoked[oldest]
+            self._revoked.remove(oldest)
 
     def _audit_forced_release(
         self, body: ForceRelease, owner: _LockClaim, stamp: CommandStamp
@@ -317,16 +318,16 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         Cost: O(locks that these sessions hold or are waiting for).
         """
         events: list[object] = []
-        changed: dict[_Key, None] = {}
+        changed: OrderedSet[_Key] = OrderedSet()
         for session in sessions:
-            claims = self._claims_by_session.get(session, {})
+            claims = self._claims_by_session.get(session, OrderedSet())
             # A replica that has restored a snapshot has these in another order. Sort them, or the
             # replicas would hand out different fencing tokens below.
             for key, owner_number in sorted(claims):
                 self._unindex_claim(key, (session, owner_number))
                 lost = self._drop_claim(key, (session, owner_number))
                 events.append(lost)
-                changed[key] = None
+                changed.add(key)
 
         # Grant only now, or a lock could go to a session that ends in the same entry.
         for key in changed:
@@ -388,7 +389,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
         return self._last_token
 
     def _index_claim(self, key: _Key, claim: _LockClaim) -> None:
-        self._claims_by_session.setdefault(claim.session, {})[key, claim.owner] = None
+        self._claims_by_session.setdefault(claim.session, OrderedSet()).add((key, claim.owner))
 
     def _unindex_claim(self, key: _Key, claimant: _Owner) -> None:
         session, owner = claimant
@@ -468,7 +469,7 @@ class LockStateMachine(TypedStateMachine[Command, Result, _LockTableSnapshot]):
     def load(self, state: _LockTableSnapshot) -> None:
         locks: dict[_Key, _LockState] = {}
         self.audit = AuditTrail(limits.FORCED_RELEASES, state.audit)
-        self._revoked = dict.fromkeys(each.claimant for each in state.revoked)
+        self._revoked = OrderedSet(each.claimant for each in state.revoked)
         self._claims_by_session = {}
         self._last_token = state.last_token
         for frozen in state.locks:

@@ -217,7 +217,7 @@ class Assigner:
         if is_ahead:
             attempt.may_wait_until = self._entry.uptime + AHEAD_WINDOW
         self._workers.assign(session, task.fence, attempt, self._entry.uptime)
-        self._entry.notified[session] = None
+        self._entry.notified.add(session)
 
     def check(self) -> None:
         # This changes nothing unless it fails.

@@ -13,7 +13,9 @@ import msgspec
 
 class DependenciesState(msgspec.Struct, array_like=True):
     unmet: dict[str, dict[str, None]] = {}
-    """For each blocked task, the dependencies that haven't succeeded."""
+    """For each blocked task, the dependencies that haven't succeeded. Snapshots store this, and
+    msgspec can't decode an `OrderedSet`.
+    """
     decided: dict[str, str] = {}
     """The blocked tasks that needn't wait any longer, each with the reason why it can't run, if
     there is one. One task may decide many, so they are released a limited number at a time.

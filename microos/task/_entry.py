@@ -4,6 +4,8 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from microos._base.ordered_set import OrderedSet
+
 WORK_MAX = 16_384
 """A command gets this many units of work for its operations, and as many again for assignments.
 
@@ -34,7 +36,7 @@ class CurrentEntry:
     # These start afresh with each entry.
     work: int = 0
     finished: list[str] = field(default_factory=list)
-    notified: dict[int, None] = field(default_factory=dict)
+    notified: OrderedSet[int] = field(default_factory=OrderedSet)
 
     @property
     def has_worked_enough(self) -> bool:

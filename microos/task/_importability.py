@@ -18,6 +18,7 @@ from traceback import walk_stack
 from types import FrameType, ModuleType
 from typing import Any, Literal, NoReturn
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.process import platform
 from microos._base.telemetry.log_record import log_event
 from microos._endpoints.remote import DECLARATION
@@ -95,13 +96,13 @@ def _is_test_double(target: object) -> bool:
 
 def _app_origins(kernel: Kernel, services: Sequence[ProcessTasks]) -> list[AppOrigin]:
     """Return how a child creates the web applications in whose contexts the tasks run."""
-    origins: dict[AppOrigin, None] = {}
+    origins: OrderedSet[AppOrigin] = OrderedSet()
     for service in services:
         if service.context is None:
             continue
         origin = service.context.origin
         if origin is not None and _can_repeat(origin):
-            origins[origin] = None
+            origins.add(origin)
             continue
         log_event(
             kernel.runtime.observe,

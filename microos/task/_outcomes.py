@@ -67,7 +67,7 @@ class AttemptOutcomes:
             presumed = AttemptOutcome("interrupted" if is_innocent else "crashed", problem)
             self._end_attempt(fence, outcome or presumed, is_worker_lost=True)
         self._workers.remove(session, self._entry.uptime)
-        self._entry.notified[session] = None
+        self._entry.notified.add(session)
 
     def finish_attempt(self, report: FinishAttempt) -> None:
         """End the attempt that a worker reports on, or accept a late success from a lost worker."""

@@ -30,6 +30,7 @@ from math import inf
 import trio
 
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.ordered_set import OrderedSet
 from microos._base.process import platform
 from microos._base.process.forks import close_in_children
 from microos._base.telemetry.durations import HANDLER_DURATIONS
@@ -104,7 +105,7 @@ class ProcessPool:
         """Brings `task_modules` up to date, if other processes declare the tasks."""
         self.has_lost_code = False
         """Whether a child has failed to start because the application's files had changed."""
-        self._children: dict[_Child, None] = {}
+        self._children: OrderedSet[_Child] = OrderedSet()
         self._idle: list[_Child] = []
         share_log_files()
         kernel.tasks.on_start(self._retire_unused)
@@ -121,7 +122,7 @@ class ProcessPool:
         if self._idle:
             return self._idle.pop()  # Reusing the latest one lets the others time out.
         child = _Child(self.kernel)
-        self._children[child] = None
+        self._children.add(child)
         # The child outlives the attempt that it is started for, and must not inherit its trace.
         Context().run(self.kernel.tasks.spawn, partial(self._supervise, child))
         return child
@@ -169,7 +170,7 @@ class ProcessPool:
         except (OSError, MicroosError) as error:
             child.failure = ChildFailed(str(error), "")
         finally:
-            del self._children[child]
+            self._children.remove(child)
             if child in self._idle:
                 self._idle.remove(child)
             child.has_exited.set()

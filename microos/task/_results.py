@@ -26,6 +26,7 @@ import trio
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder
+from microos._base.ordered_set import OrderedSet
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos.errors import MicroosError
 from microos.task._record import FINISHED, TaskId, TaskName, TaskRecord, task_key
@@ -85,7 +86,7 @@ class TaskResults:
         self._store = store
         self._kernel = store.kernel
         self._waiters: dict[_Wanted, _ResultWaiter] = {}
-        self._unpolled: dict[_Wanted, None] = {}
+        self._unpolled: OrderedSet[_Wanted] = OrderedSet()
         self._polls: dict[trio.CancelScope, list[_Wanted]] = {}
         """The polls in flight, oldest first."""
         self._is_starting = False
@@ -138,7 +139,7 @@ class TaskResults:
 
     def _poll_soon(self, tasks: list[_Wanted]) -> None:
         """Poll for tasks together with any others that are requested before the poll starts."""
-        self._unpolled.update(dict.fromkeys(tasks))
+        self._unpolled.update(tasks)
         self._start_poll_if_needed()
 
     def _start_poll_if_needed(self) -> None:
@@ -187,7 +188,7 @@ class TaskResults:
         """Return the tasks for a new poll, which absorbs an older one if there are too many."""
         tasks = list(islice(self._unpolled, TASKS_PER_POLL))
         for wanted in tasks:
-            del self._unpolled[wanted]
+            self._unpolled.remove(wanted)
         if len(self._polls) >= POLLS_MAX:
             room = TASKS_PER_POLL - len(tasks)
             oldest = next((each for each in self._polls if len(self._polls[each]) <= room), None)

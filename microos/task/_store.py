@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import region_of
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.consensus.retention import RetentionTimer
@@ -116,7 +117,7 @@ class TaskStore:
         """When the state machine last changed, from which `uptime` extrapolates."""
         self._retention: RetentionTimer | None = None
         """Removes old results. Clients have none."""
-        self._watchers: dict[Hashable, dict[trio.Event, None]] = {}
+        self._watchers: dict[Hashable, OrderedSet[trio.Event]] = {}
         """The waiting long polls, by the task key or worker session that they are waiting for."""
         self._sleepers: dict[trio.Event, Callable[[], bool]] = {}
         """The condition that each task in `wait_until` is waiting for."""
@@ -366,12 +367,12 @@ class TaskStore:
     def _watching(self, subjects: list[Hashable]) -> Iterator[trio.Event]:
         event = trio.Event()
         for subject in subjects:
-            self._watchers.setdefault(subject, {})[event] = None
+            self._watchers.setdefault(subject, OrderedSet()).add(event)
         try:
             yield event
         finally:
             for subject in dict.fromkeys(subjects):
-                del self._watchers[subject][event]
+                self._watchers[subject].remove(event)
                 if not self._watchers[subject]:
                     del self._watchers[subject]
 

@@ -25,6 +25,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._base.failures.exceptions import MultiStepChange
+from microos._base.ordered_set import OrderedSet
 from microos._base.python.arguments import require_bool, require_count, require_seconds, require_str
 from microos._base.security.access import RESERVED_PREFIXES, actor
 from microos._base.values.secrets import UNKNOWN_SECRET, add_marker, without_marker
@@ -857,13 +858,13 @@ def _as_list(after: Iterable[TaskHandle[Any] | str]) -> list[TaskHandle[Any] | s
 
 
 def _references_to(after: Iterable[TaskHandle[Any] | str]) -> tuple[TaskReference, ...]:
-    references: dict[TaskReference, None] = {}
+    references: OrderedSet[TaskReference] = OrderedSet()
     for each in map(handle_of, _as_list(after)):
         if isinstance(each, TaskHandle):
-            references[each._reference] = None
+            references.add(each._reference)
         elif isinstance(each, str):
             _check_id(each)
-            references[TaskReference(each)] = None
+            references.add(TaskReference(each))
         else:
             raise TypeError(f"after must be a list of task handles or IDs, but contains {each!r}")
     unique = tuple(references)

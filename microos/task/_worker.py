@@ -25,6 +25,7 @@ import msgspec
 import trio
 
 from microos._base.concurrency.task_pool import TaskPool
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.sessions.session import NodeSession
@@ -142,7 +143,7 @@ class TaskWorker:
         self._news_wait = trio.CancelScope()
         self._standings: dict[str, Standing] | None = None
         """What `stand_in` was last given, if it has been called."""
-        self._repeatable: dict[Attempt, None] = {}
+        self._repeatable: OrderedSet[Attempt] = OrderedSet()
         """The running attempts whose tasks may start over."""
         eligibility.on_change(self._on_standing_changed)
         self._leases.tasks_due.on_reached(self._interrupt_repeatable)
@@ -337,7 +338,7 @@ class TaskWorker:
         else:
             attempt = LocalAttempt(AttemptHost.of(self._store), function, assignment, listener)
         if not function.endpoint.options.at_most_once:
-            self._repeatable[attempt] = None
+            self._repeatable.add(attempt)
         self._track(registration, assignment, attempt, jobs, slot)
 
     def _track(
@@ -377,7 +378,7 @@ class TaskWorker:
         finally:
             if slot is not None and slot.has_slot:
                 self._slots.release()
-            self._repeatable.pop(attempt, None)
+            self._repeatable.discard(attempt)
             self._leases.drop(attempt)  # `_track` has held this, to make a shutdown wait for us.
 
         # Whatever a cancelled task raises on its way out is not worth reporting.

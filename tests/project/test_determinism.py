@@ -297,7 +297,8 @@ class Lint(ast.NodeVisitor):
         if self._is_set(value):
             self._remember_set(target)
         mutable = isinstance(value, ast.List | ast.Dict | ast.Set | ast.DictComp | ast.ListComp)
-        mutable |= isinstance(value, ast.Call) and _last(value.func) in {"set", "dict", "list"}
+        containers = {"set", "dict", "list", "OrderedSet"}
+        mutable |= isinstance(value, ast.Call) and _last(value.func) in containers
         constant = name in {name.upper(), "__all__"} or self._skip(name)
         if self._depth == 0 and mutable and not constant:
             self._add(node, f"state {name} at module level")

@@ -24,6 +24,7 @@ from typing import Annotated, Any, Literal, NamedTuple, NoReturn
 import msgspec
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos._base.python.fields import closest_name
 from microos._base.security.audit import AuditRecord
 from microos._base.security.policy import COMMAND, CompiledPolicy, EnforcementMode, Rule
@@ -545,7 +546,7 @@ class Authorizer:
 
         # Who must be told when the policy changes, or when a token becomes invalid.
         self._on_change: list[Callable[[], None]] = []
-        self.stream_checks: dict[Callable[[], None], None] = {}
+        self.stream_checks: OrderedSet[Callable[[], None]] = OrderedSet()
         """Reauthorize the running streaming calls. Any thread may add and remove entries."""
         self.streams: dict[Callable[[], None], str] = {}
         """The token of each running streaming call, keyed by the function that aborts the call."""

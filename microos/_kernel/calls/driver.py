@@ -31,6 +31,7 @@ import trio
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.concurrency.task_pool import TaskPool
+from microos._base.ordered_set import OrderedSet
 from microos._base.security.access import actor
 from microos._base.timing.alarm import Alarm
 from microos._base.types import BootId, NodeId
@@ -117,14 +118,14 @@ class CallDriver:
         """Accounts for the partly received messages of all peers together."""
         self._peers: dict[NodeId, CallPeer] = {}
         """The peers that are reached over the links, and this node itself."""
-        self._attached: dict[CallPeer, None] = {}
+        self._attached: OrderedSet[CallPeer] = OrderedSet()
         """The peers of data connections."""
 
         self._handlers: dict[str, Handler] = {}
         """The handlers that run in worker tasks, by endpoint."""
         self._inline: dict[str, InlineHandler] = {}
         """The handlers that run in the task that reads the link, by endpoint."""
-        self._application_endpoints: dict[str, None] = {}
+        self._application_endpoints: OrderedSet[str] = OrderedSet()
         """The only endpoints that `node.call`, `microos call` and `POST /calls` can reach."""
 
         self._streams = CallStreams(scheduler, self.post, self._pump)
@@ -183,9 +184,9 @@ class CallDriver:
         assert endpoint not in self._handlers
         self._handlers[endpoint] = handler
         if is_application:
-            self._application_endpoints[endpoint] = None
+            self._application_endpoints.add(endpoint)
         if while_draining:
-            self.handlers.undrained[endpoint] = None
+            self.handlers.undrained.add(endpoint)
 
     @property
     def loop_endpoints(self) -> Collection[str]:
@@ -388,10 +389,10 @@ class CallDriver:
         peer.service = data.service
         peer.data = data
         peer.linked = True  # The handshake is complete, so no frame has to wait for a dial.
-        self._attached[peer] = None
+        self._attached.add(peer)
 
         def on_lost() -> None:
-            del self._attached[peer]
+            self._attached.remove(peer)
             self._end(peer)
 
         data.start(

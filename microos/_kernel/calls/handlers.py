@@ -10,6 +10,7 @@ from math import inf
 from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.concurrency.task_pool import JobRunner
+from microos._base.ordered_set import OrderedSet
 from microos._base.overload.shedding import Admission, LoadShedder
 from microos._kernel.calls.call_streams import CallStreams
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
@@ -72,7 +73,7 @@ class HandlerSupervisor:
         self._priority = CallPriority()
         self.count_shed: Callable[[str], None] = lambda endpoint: None
         """Adds a call that has been shed to the metrics."""
-        self.undrained: dict[str, None] = {}
+        self.undrained: OrderedSet[str] = OrderedSet()
         """The endpoints that continue to be served during shutdown."""
         self.scopes: dict[Cancellable, bool] = {}
         """The cancel scope of each running handler, and whether shutdown waits for it."""

@@ -38,6 +38,7 @@ from math import inf
 
 from microos._base import limits
 from microos._base.concurrency import shared_state
+from microos._base.ordered_set import OrderedSet
 from microos._base.overload.shedding import LATE_SHARE, RETRY_AFTER, TIME_MIN
 from microos._kernel.execution.scheduler import Scheduler, Waiter
 from microos.errors import OverloadedError
@@ -137,8 +138,8 @@ class CallPriority:
         """The other clusters' calls, by nesting depth. Each depth has the whole limit, because a
         handler that calls this process again mustn't wait for the room that it takes up itself.
         """
-        self._waiting: dict[Turn, None] = {}
-        self._own: dict[Turn, None] = {}
+        self._waiting: OrderedSet[Turn] = OrderedSet()
+        self._own: OrderedSet[Turn] = OrderedSet()
         """Our own running calls. We only follow them while other clusters are calling too."""
         self._endpoints: defaultdict[str, _EndpointHistory] = defaultdict(_EndpointHistory)
         self._budget = BUDGET_MAX
@@ -197,7 +198,7 @@ class CallPriority:
             turn.started_at = now
             turn.own_ahead = len(self._own)
             turn.others_ahead = max(self._running.values(), default=0)
-            self._own[turn] = None
+            self._own.add(turn)
         return turn
 
     def shed_own(self) -> None:
@@ -219,10 +220,10 @@ class CallPriority:
                 # If our own callers come back, they will find out whether this is too many.
                 self._limit = max(self._limit, self._running[depth])
             else:
-                self._waiting[turn] = None
+                self._waiting.add(turn)
                 if len(self._waiting) > limits.PEERING_WAITING_MAX:
                     oldest = next(iter(self._waiting))
-                    del self._waiting[oldest]
+                    self._waiting.remove(oldest)
                     oldest.wake_from(scheduler)
             self.advance(scheduler, now)
         return turn
@@ -244,7 +245,7 @@ class CallPriority:
         return turn in self._waiting
 
     def leave_line(self, turn: Turn) -> None:
-        self._waiting.pop(turn, None)
+        self._waiting.discard(turn)
 
     def end(self, turn: Turn, now: float, *, is_finished: bool) -> None:
         """Give up the room of a call that has started, and learn from its latency."""
@@ -259,7 +260,7 @@ class CallPriority:
             rise = 0.25
 
         if turn in self._own:
-            del self._own[turn]
+            self._own.remove(turn)
             usual = history.own_latency
             self._measure_own(turn, now)
             self._own_ended_at = now
@@ -311,7 +312,7 @@ class CallPriority:
         if self._waiting and any(map(self._has_room, sorted({t.depth for t in self._waiting}))):
             for turn in reversed([*self._waiting]):
                 if self._has_room(turn.depth):
-                    del self._waiting[turn]
+                    self._waiting.remove(turn)
                     self._start(turn, now)
                     turn.wake_from(scheduler)
 

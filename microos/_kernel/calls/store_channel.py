@@ -66,7 +66,7 @@ class StoreChannel:
         self._peer_of: dict[StoreConnection, CallPeer] = {}
         """The connections whose links haven't been lost."""
         self.due: dict[StoreConnection, None] = {}
-        """The connections that have something to send."""
+        """The connections that have something to send. This is a hot path, hence the dict."""
         self._is_busy = False
         """Whether a caller further up the stack is going to flush."""
         self.dropped_count = 0

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.ordered_set import OrderedSet
 from microos._base.security.audit import AuditTrail
 from microos._kernel.execution.scopes import CancelScopes
 from microos._kernel.observability.telemetry import NodeTelemetry
@@ -20,9 +21,9 @@ class StateMachineRegistry:
 
         self.all: list[StateMachine] = []
         """The state machines, in the order of their registration."""
-        self.members_only: dict[int, None] = {}
+        self.members_only: OrderedSet[int] = OrderedSet()
         """The numbers of the state machines that aren't replicated to clients and observers."""
-        self.needed_to_serve: dict[int, None] = {}
+        self.needed_to_serve: OrderedSet[int] = OrderedSet()
         """The numbers of the state machines whose changes a restart must not forget."""
         self.handlers: dict[int, Callable[[object], None]] = {}
         """Maps each state machine's number to its event handler."""
@@ -62,13 +63,13 @@ class StateMachineRegistry:
                 which read it through a `MemberQuery` instead.
         """
         if members_only:
-            self.members_only[state_machine.number] = None
+            self.members_only.add(state_machine.number)
         self.all.append(state_machine)
         self.handlers[state_machine.number] = on_event
 
     def keep_last_known(self, *state_machines: StateMachine) -> None:
         """Make changes survive a restart without a quorum, at the cost of a second write each."""
-        self.needed_to_serve |= dict.fromkeys(each.number for each in state_machines)
+        self.needed_to_serve.update(each.number for each in state_machines)
 
     def is_on_every_node(self, state_machine: int) -> bool:
         """Return whether clients and observers have a state machine too. Thread-safe."""

@@ -13,6 +13,7 @@ from weakref import WeakSet
 
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.concurrency.task_pool import Job
+from microos._base.ordered_set import OrderedSet
 from microos._base.process import forks
 from microos._base.timing.clock import Clock
 from microos._kernel.execution.foreign_scheduler import ForeignScheduler
@@ -152,7 +153,7 @@ class AsyncioScheduler(ForeignScheduler):
         self._context = Context()
         self.call_soon: Callable[..., Any] = partial(loop.call_soon, context=self._context)
         self._mailbox = LoopMailbox(self._wake)
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks: OrderedSet[asyncio.Task[None]] = OrderedSet()
         """The tasks of `spawn`, because the loop only references them weakly."""
 
     @property
@@ -218,13 +219,13 @@ class AsyncioScheduler(ForeignScheduler):
         self, function: Callable[[], Awaitable[None]], on_exit: Callable[[], None]
     ) -> BackgroundTask:
         def end(task: asyncio.Task[None]) -> None:
-            del self._tasks[task]
+            self._tasks.remove(task)
             on_exit()
 
         self._check_caller()
         spawned = AsyncioTask()
         spawned.task = asyncio.Task(forks.exit_if_forked(function), loop=self._loop)
-        self._tasks[spawned.task] = None
+        self._tasks.add(spawned.task)
         spawned.task.add_done_callback(end)
         return spawned
 

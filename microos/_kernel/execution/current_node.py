@@ -17,10 +17,12 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from microos._base.ordered_set import OrderedSet
+
 hosting_node: ContextVar[Any] = ContextVar("current_node", default=None)
 """The node that is running the current handler, hook or web request, or None."""
 
-nodes: dict[Any, None] = {}
+nodes: OrderedSet[Any] = OrderedSet()
 """The open nodes, oldest first. Typed as `Any` because `Node` is defined in a higher layer."""
 
 os.register_at_fork(after_in_child=nodes.clear)
@@ -87,9 +89,9 @@ class using_node:
 
 
 def register_node(node: Any) -> None:
-    nodes[node] = None
+    nodes.add(node)
 
 
 def unregister_node(node: Any) -> None:
     """Remove `node` from the registry of open nodes, if present."""
-    nodes.pop(node, None)
+    nodes.discard(node)

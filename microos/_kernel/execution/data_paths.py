@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, Protocol, TypeVar
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.clock import Clock
 from microos._kernel.execution.handle import current_front_end, in_node
 from microos._kernel.execution.portal.portal import Portal
@@ -56,7 +57,7 @@ class DataPaths(Generic[P]):
         self._factory = factory
         self.on_error = portal.marshal(on_error)
         self._is_closed = False
-        self.open: dict[P, None] = {}
+        self.open: OrderedSet[P] = OrderedSet()
         """The open paths. Other threads add and remove paths, so iterate over a copy."""
         self.loop: P | None = None
         """The path in the application's event loop."""
@@ -101,7 +102,7 @@ class DataPaths(Generic[P]):
     def open_path(self, scheduler: Scheduler, on_error: Callable[[str, Exception], None]) -> P:
         """Create a path. Thread-safe."""
         path = self._factory.create(scheduler, on_error)
-        self.open[path] = None
+        self.open.add(path)
         # Check after registering the path, so that it can't slip past a concurrent `close`.
         if self._is_closed:
             path.close()

@@ -16,6 +16,7 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 import trio
 
 from microos._base.concurrency.resettable_event import ResettableEvent
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.clock import Clock
 from microos._kernel.execution.handle import in_node, in_node_now
 from microos.errors import MicroosError
@@ -103,17 +104,17 @@ class WaitQueue:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        self._waiters: dict[Waiter[None], None] = {}
+        self._waiters: OrderedSet[Waiter[None]] = OrderedSet()
 
     async def park(self) -> None:
         waiter = self._scheduler.waiter()
-        self._waiters[waiter] = None
+        self._waiters.add(waiter)
         await waiter.wait(partial(self._waiters.pop, waiter, None))
 
     def unpark_all(self) -> None:
         if self._waiters:
             waiters = self._waiters
-            self._waiters = {}
+            self._waiters = OrderedSet()
             for waiter in waiters:
                 waiter.settle(None)
 

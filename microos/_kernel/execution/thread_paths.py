@@ -20,6 +20,7 @@ from trio.lowlevel import in_trio_run
 from microos._base import limits
 from microos._base.concurrency import shared_state
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.clock import Clock
 from microos._kernel.execution.blocking_scheduler import BlockingScheduler
 from microos._kernel.execution.handle import in_node
@@ -54,7 +55,7 @@ class ScheduledPath(Protocol):
 class PathRegistry(Protocol):
     """The part of `DataPaths` that the pool uses."""
 
-    open: dict[Any, None]
+    open: OrderedSet[Any]
     on_error: Callable[..., None]
 
     def can_grow(self) -> bool: ...
@@ -173,7 +174,7 @@ class ThreadPaths:
         finally:
             if job is not None:
                 loan.scheduler = None  # A late cancellation must not hit the next borrower.
-                job.requests.pop(loan, None)
+                job.requests.discard(loan)
             self._give_back(pooled, is_intact)
         return result
 
@@ -209,7 +210,7 @@ class ThreadPaths:
         """Close a claimed path, without releasing it."""
         pooled.path.close()
         pooled.scheduler.close()
-        self._paths.open.pop(pooled.path, None)
+        self._paths.open.discard(pooled.path)
         with shared_state.lock:
             self._pool = [each for each in self._pool if each is not pooled]
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from microos._base.concurrency.resettable_event import ResettableEvent
+from microos._base.ordered_set import OrderedSet
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.iterator import ClosableIterator, Release
 
@@ -31,7 +32,7 @@ class WatchRegistry:
     """The open watches, indexed by the key of the state that they follow."""
 
     def __init__(self) -> None:
-        self._open: dict[str, dict[_WatchSignal, None]] = {}
+        self._open: dict[str, OrderedSet[_WatchSignal]] = {}
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the watched keys."""
@@ -69,11 +70,11 @@ class WatchRegistry:
                 signal.changed.set()
 
     def _add(self, key: str, signal: _WatchSignal) -> Release:
-        self._open.setdefault(key, {})[signal] = None
+        self._open.setdefault(key, OrderedSet()).add(signal)
         return partial(self._remove, key, signal)
 
     def _remove(self, key: str, signal: _WatchSignal) -> None:
-        del self._open[key][signal]
+        self._open[key].remove(signal)
         if not self._open[key]:
             del self._open[key]
 

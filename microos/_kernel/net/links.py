@@ -30,6 +30,7 @@ import trio
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.ordered_set import OrderedSet
 from microos._base.security.keyring import DecryptionError
 from microos._base.security.user_credential import UserCredential
 from microos._base.timing.clock import Clock
@@ -152,12 +153,12 @@ class LinkManager:
     def __post_init__(self) -> None:
         self._nursery: trio.Nursery | None = None
         self._peers: dict[NodeId, Peer] = {}
-        self._open: dict[HandshakeConnection, None] = {}
-        self._handshakes: dict[HandshakeConnection, None] = {}
+        self._open: OrderedSet[HandshakeConnection] = OrderedSet()
+        self._handshakes: OrderedSet[HandshakeConnection] = OrderedSet()
         """Inbound connections that are still in their handshake, oldest first."""
         self._greeted: dict[HandshakeConnection, trio.Event] = {}
         """Those that have our `Hello`, with an event that is set when their request has arrived."""
-        self._live: dict[PeerLink, None] = {}
+        self._live: OrderedSet[PeerLink] = OrderedSet()
         self._dialing = 0
         self._leaving = False
         self._has_sent_bye = False
@@ -401,8 +402,8 @@ class LinkManager:
         if len(self._handshakes) >= limits.HANDSHAKES_MAX:
             self._drop_handshake()
         connection = HandshakeConnection(stream)
-        self._open[connection] = None
-        self._handshakes[connection] = None
+        self._open.add(connection)
+        self._handshakes.add(connection)
         self._nursery.start_soon(self._handle_accepted, connection)
 
     def _drop_handshake(self) -> None:
@@ -486,7 +487,7 @@ class LinkManager:
         self._require_authentication(connection, flags)
         if flags & wire.FLAG_CONTROL:
             # A command may run for a long time, so it must not be evicted as a pending handshake.
-            self._handshakes.pop(connection, None)
+            self._handshakes.discard(connection)
             return partial(self._run_commands, connection.stream)
         if flags & wire.FLAG_REACHABILITY:
             if self._on_reachability_test is None:
@@ -563,7 +564,7 @@ class LinkManager:
             final_reply = await self.data.accept(connection, hello, request)
         else:
             link = self._add_link(connection, hello, request, link_before_dial)
-            self._handshakes.pop(connection, None)
+            self._handshakes.discard(connection)
             return partial(self._serve, link)
         return None if final_reply is None else self._closing_step(connection, final_reply)
 
@@ -638,7 +639,7 @@ class LinkManager:
         self, connection: HandshakeConnection, address: Address, node_id: NodeId | None
     ) -> DialResult:
         """Perform the dialer's side of the handshake, and turn every failure into a result."""
-        self._open[connection] = None
+        self._open.add(connection)
         # We reset the connection on the way out, unless it gets a task that serves or closes it.
         has_own_task = False
         try:
@@ -785,7 +786,7 @@ class LinkManager:
             link_before_dial: A link that the dialer must have lost; see `Peer.add_link`.
         """
         link = PeerLink(connection, hello, use, self.watchdogs)
-        self._live[link] = None
+        self._live.add(link)
         peer = self._peer(hello.node_id)
         had_link = peer.link is not None
 
@@ -821,8 +822,8 @@ class LinkManager:
         finally:
             # This also runs on cancellation, which leaves `graceful` false and resets the stream.
             link.finish()
-            del self._live[link]
-            self._open.pop(link.connection, None)
+            self._live.remove(link)
+            self._open.discard(link.connection)
             if not graceful:
                 link.stream.abort()
 
@@ -909,8 +910,8 @@ class LinkManager:
 
     def _drop(self, connection: HandshakeConnection) -> None:
         """Stop tracking a connection, and reset it if it is still open. Idempotent."""
-        self._open.pop(connection, None)
-        self._handshakes.pop(connection, None)
+        self._open.discard(connection)
+        self._handshakes.discard(connection)
         connection.abort()
 
     def _may_open_connection(self) -> bool:

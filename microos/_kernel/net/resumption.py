@@ -41,6 +41,7 @@ import trio
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.ordered_set import OrderedSet
 from microos._base.security.user_credential import UserCredential
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.backoff import Backoff
@@ -265,7 +266,7 @@ class Watchdogs:
     def __init__(self, links: LinkTable, dial_timeout: float) -> None:
         self.links = links
         self.dial_timeout = dial_timeout
-        self.all: dict[ConnectionWatchdog, None] = {}
+        self.all: OrderedSet[ConnectionWatchdog] = OrderedSet()
         self.nursery: trio.Nursery | None = None
         self.has_siblings = False
         """Whether local links lead to a shared directory's processes, with no NAT in between."""
@@ -367,11 +368,11 @@ class ConnectionWatchdog:
         self._switched_at = -inf
         """When the connection was last replaced, with the same convention as `_attempted_at`."""
 
-        watchdogs.all[self] = None
+        watchdogs.all.add(self)
 
     def stop(self) -> None:
         """Stop watching, because the connection is closed or being closed."""
-        self._watchdogs.all.pop(self, None)
+        self._watchdogs.all.discard(self)
         self._keepalive_offset = None
         self._cancel_dial()
 

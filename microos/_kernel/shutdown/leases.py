@@ -18,6 +18,7 @@ from contextlib import contextmanager
 
 import trio
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.consensus.quorum_check import QuorumCheck
 from microos._kernel.consensus.sessions.session import NodeSession
@@ -76,7 +77,7 @@ class LeaseTracker:
         self._held: dict[object, tuple[str, NodeSession]] = {}
         self._abandoned: set[object] = set()
         """The owners in `_held` that the shutdown doesn't wait for."""
-        self._unsettled: dict[object, None] = {}
+        self._unsettled: OrderedSet[object] = OrderedSet()
         self._changed = trio.lowlevel.ParkingLot()
 
     def hold(self, owner: object, title: str, session: NodeSession) -> None:
@@ -104,10 +105,10 @@ class LeaseTracker:
 
     def expect_release(self, owner: object) -> None:
         """Delay shutdown until `settle` is called, because `owner` may still hold a lease."""
-        self._unsettled[owner] = None
+        self._unsettled.add(owner)
 
     def settle(self, owner: object) -> None:
-        del self._unsettled[owner]
+        self._unsettled.remove(owner)
         self._changed.unpark_all()
 
     async def shut_down(

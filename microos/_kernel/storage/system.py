@@ -28,6 +28,7 @@ from weakref import finalize
 import outcome
 import trio
 
+from microos._base.ordered_set import OrderedSet
 from microos._base.process import platform
 from microos._base.process.forks import close_in_children
 from microos._base.security.paths import why_untrusted
@@ -58,7 +59,7 @@ class SystemDisk:
         self._thread = thread
         self._directory = directory
         self._lock = lock
-        self._open: dict[int, None] = {}
+        self._open: OrderedSet[int] = OrderedSet()
         """The open file descriptors, which are accessed only from the I/O thread."""
         self._closed = False
         close_in_children(self, SystemDisk._close_copies)
@@ -136,12 +137,12 @@ class SystemDisk:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         # With a symlink, the directory's owner could make root's `recover` overwrite any file.
         descriptor = os.open(_file_name(name), flags | os.O_NOFOLLOW, 0o600, dir_fd=self._directory)
-        self._open[descriptor] = None
+        self._open.add(descriptor)
         return descriptor
 
     def _close_file_blocking(self, descriptor: int) -> None:
         if descriptor in self._open:
-            del self._open[descriptor]
+            self._open.remove(descriptor)
             os.close(descriptor)
 
     def _close_blocking(self) -> None:

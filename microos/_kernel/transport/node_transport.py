@@ -15,6 +15,7 @@ from functools import partial
 import trio
 
 from microos._base.encoding.hashing import label_hash
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.duration import DerivedTimeouts
 from microos._base.types import (
@@ -79,7 +80,7 @@ class NodeTransport:
         self._telemetry = telemetry
 
         self._started_at = self._clock.now()
-        self.peers_in_a_cluster: dict[BootId, None] = {}
+        self.peers_in_a_cluster: OrderedSet[BootId] = OrderedSet()
         """The processes that named a cluster when they connected, while this node had none."""
         self._other_clusters: dict[bytes, tuple[float, str]] = {}
         """The time and source of each foreign cluster's last connection attempt."""

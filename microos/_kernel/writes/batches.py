@@ -28,6 +28,7 @@ import msgspec
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.failures.exceptions import copy_error
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.alarm import TimerAlarm
 from microos._base.timing.clock import Clock
 from microos._kernel.calls.data_path import DataPath
@@ -116,7 +117,7 @@ class BatchWriter(Generic[T, R]):
         self._name = name
         self._commit = commit
         self._linger = linger
-        self._requests: dict[_BatchedRequest[T, R], None] = {}
+        self._requests: OrderedSet[_BatchedRequest[T, R]] = OrderedSet()
         """The `submit` calls in progress, in all threads."""
         self._queues: dict[object, _RequestQueue[T, R]] = {}
         """The busy queues, by event loop and session. Only its own loop uses a queue."""
@@ -143,7 +144,7 @@ class BatchWriter(Generic[T, R]):
 
         front_end = current_front_end.get()
         try:
-            self._requests[request] = None
+            self._requests.add(request)
             is_thread = front_end is not None and front_end.is_blocking
             is_only_request = len(self._requests) == 1
             if is_thread and is_only_request:
@@ -154,7 +155,7 @@ class BatchWriter(Generic[T, R]):
                 # thread's request moves to the node's.
                 await self._transport.paths.run(self._submit_on, target, request, needs_loop=True)
         finally:
-            self._requests.pop(request, None)
+            self._requests.discard(request)
 
         # Both branches leave their result or error in the request, instead of returning it.
         if isinstance(request.outcome, Exception):

@@ -23,6 +23,7 @@ from microos._base.encoding.codec import encode
 from microos._base.failures.exceptions import (
     mark_as_request_error,
 )
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import safe_str
 from microos._base.telemetry.span import EVENT_ID
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
@@ -261,9 +262,9 @@ class AttemptRunner:
         self._log_failure = log_failure
         self._batch_runner = subscriber.batch_runner(pool, self._on_ended)
 
-        self.unsettled: dict[Attempt, None] = {}
+        self.unsettled: OrderedSet[Attempt] = OrderedSet()
         """The attempts without a reported outcome. Their handlers may outlive `run`."""
-        self._running: dict[Attempt, None] = {}
+        self._running: OrderedSet[Attempt] = OrderedSet()
         """Those of them that the batch runner hasn't returned yet."""
         self._idle = trio.lowlevel.ParkingLot()
         """Where `run` waits while there is no deadline to enforce."""
@@ -345,7 +346,7 @@ class AttemptRunner:
 
     def _on_ended(self, attempts: list[Attempt]) -> None:
         for attempt in attempts:
-            del self._running[attempt]
+            self._running.remove(attempt)
         if self._is_closing:
             if not self._running:
                 self._all_returned.set()
@@ -405,7 +406,7 @@ class AttemptRunner:
             await self._clock.sleep_until(until)
 
     def _settle(self, attempt: Attempt) -> None:
-        del self.unsettled[attempt]
+        self.unsettled.remove(attempt)
         if not self.unsettled:
             self._leases.drop(self)
 

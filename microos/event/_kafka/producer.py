@@ -26,6 +26,7 @@ import trio
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.alarm import TimerAlarm
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.scheduler import Scheduler, TrioScheduler, Waiter
@@ -97,20 +98,20 @@ class _LoopCalls:
         self._scheduler = scheduler
         self._queue = queue
         self._on_idle = on_idle
-        self._calls: dict[_PublishCall, None] = {}
+        self._calls: OrderedSet[_PublishCall] = OrderedSet()
         self._batch: list[_PublishCall] = []
         self._alarm = TimerAlarm(
             scheduler, self._next_deadline, self._expire, scheduler.catch_up_max
         )
 
     def add(self, call: _PublishCall) -> None:
-        self._calls[call] = None
+        self._calls.add(call)
         if not self._batch:
             self._scheduler.call_soon(self._queue_batch)
         self._batch.append(call)
 
     def remove(self, call: _PublishCall) -> None:
-        del self._calls[call]
+        self._calls.remove(call)
         if not self._calls:
             self._alarm.stop()
             self._on_idle()

@@ -42,6 +42,7 @@ import trio
 from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.backoff import Backoff
 from microos._base.timing.clock import next_second
@@ -169,14 +170,14 @@ class _SubscriptionBacklog:
         self.generation = generation
         self.number = 0
         self.added = dict(subscriptions)
-        self.removed: dict[str, None] = {}
+        self.removed: OrderedSet[str] = OrderedSet()
         self.in_flight: Collection[str] = ()
         """The names of the additions in the current update."""
 
     def remove(self, name: str) -> None:
         # A subscription that ends before it is sent leaves no trace, which bounds the backlog.
         if self.added.pop(name, None) is None:
-            self.removed[name] = None
+            self.removed.add(name)
 
     def holds(self, name: str) -> bool:
         return name in self.added or name in self.in_flight

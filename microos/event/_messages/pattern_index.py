@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import Generic, TypeVar
 
+from microos._base.ordered_set import OrderedSet
 from microos.event._topic import topic_matches
 
 K = TypeVar("K", bound=Hashable)
@@ -66,20 +67,20 @@ class PatternIndex(Generic[K]):
                     following.append(branch.children["*"])
             reached = _with_empty_matches(following)
         # The trie knows nothing of the topics that wildcards skip, such as dead letters.
-        keys: dict[K, None] = {}
+        keys: OrderedSet[K] = OrderedSet()
         for branch in reached:
             pattern = next(iter(branch.keys.values()), "")  # They all have the same one.
             if pattern and topic_matches(pattern, topic):
-                keys |= dict.fromkeys(branch.keys)
+                keys.update(branch.keys)
         return list(keys)
 
 
-def _with_empty_matches(branches: Iterable[_Branch[K]]) -> dict[_Branch[K], None]:
+def _with_empty_matches(branches: Iterable[_Branch[K]]) -> OrderedSet[_Branch[K]]:
     """Add the branches that are reached if `**` matches no segment at all."""
-    reached: dict[_Branch[K], None] = {}
+    reached: OrderedSet[_Branch[K]] = OrderedSet()
     for start in branches:
         branch: _Branch[K] | None = start
         while branch is not None and branch not in reached:
-            reached[branch] = None
+            reached.add(branch)
             branch = branch.children.get("**")
     return reached

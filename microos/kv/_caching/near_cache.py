@@ -33,6 +33,7 @@ from math import inf
 
 from microos._base import limits
 from microos._base.concurrency import shared_state
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.metric import Counter, Gauge
 from microos._kernel.kernel import Kernel
 from microos.kv._memory.watches import KeyWatches, StreamLease
@@ -105,7 +106,7 @@ class NearCache:
         self._records: OrderedDict[bytes, NearRecord] = OrderedDict()
         """The records by storage name, least recently used first."""
         self._size = 0
-        self._changed: dict[bytes, None] = {}
+        self._changed: OrderedSet[bytes] = OrderedSet()
         """The names whose watches the node's thread has yet to start, stop or consult."""
         self._is_update_pending = False
         self._watched: set[bytes] = set()
@@ -219,15 +220,15 @@ class NearCache:
             least_recently_used = next(iter(self._records))
             self._remove(least_recently_used, "evicted")
         if not record.is_reservation:
-            self._changed[name] = None
+            self._changed.add(name)
 
     def _remove(self, name: bytes, reason: str = "") -> None:
         record = self._records.pop(name)
         self._size -= record.size
         if name in self._watched:
-            self._changed[name] = None
+            self._changed.add(name)
         else:
-            self._changed.pop(name, None)
+            self._changed.discard(name)
         if reason and not record.is_reservation:
             self._dropped.labels(reason).inc()
 
@@ -250,7 +251,7 @@ class NearCache:
         with shared_state.lock:
             self._is_update_pending = False
             changed = self._changed
-            self._changed = {}
+            self._changed = OrderedSet()
             for name in changed:
                 record = self._records.get(name)
                 if record is not None and name not in self._watched:

@@ -31,6 +31,7 @@ from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder
 from microos._base.encoding.hashing import xxh3
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.timing.clock import Clock
@@ -196,7 +197,7 @@ class DurableStore:
         self._turns = _UpdateTurns(self._clock)
 
         # This node's own watches.
-        self._watchers: dict[int, dict[trio.Event, None]] = {}
+        self._watchers: dict[int, OrderedSet[trio.Event]] = {}
         """The events of the waiting watchers, keyed by name hash."""
         self._watched_buckets: Counter[str] = Counter()
         """The number of watchers in each bucket."""
@@ -470,14 +471,14 @@ class DurableStore:
         """Yield an event that is set once the key may have changed."""
         changed = trio.Event()
         name_hash = xxh3(name)
-        self._watchers.setdefault(name_hash, {})[changed] = None
+        self._watchers.setdefault(name_hash, OrderedSet()).add(changed)
         self._watched_buckets[bucket] += 1
         try:
             if not self._is_polling:
                 self._is_polling = self._kernel.tasks.spawn(self._poll)
             yield changed
         finally:
-            del self._watchers[name_hash][changed]
+            self._watchers[name_hash].remove(changed)
             if not self._watchers[name_hash]:
                 del self._watchers[name_hash]
             self._watched_buckets[bucket] -= 1

@@ -27,6 +27,7 @@ from typing import Protocol
 import trio
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import Backoff
 from microos._base.timing.clock import Clock
 from microos._kernel.calls.store_connection import RequestCallback, RequestOutcome
@@ -129,9 +130,9 @@ class KeyWatches:
         """The owners to watch keys on, for each slot in which a key has been watched."""
         self._streams: dict[ReplicaOwner, _OwnerStream] = {}
         self._last_number = 0
-        self._idle: dict[bytes, None] = {}
+        self._idle: OrderedSet[bytes] = OrderedSet()
         """Keys that have become idle since the last sweep."""
-        self._expiring: dict[bytes, None] = {}
+        self._expiring: OrderedSet[bytes] = OrderedSet()
         """Keys that were already idle at the last sweep, and will be dropped by the next."""
         self._is_sweep_scheduled = False
         self._is_closed = False
@@ -180,8 +181,8 @@ class KeyWatches:
             if slot not in self._owners:
                 self._owners[slot] = () if self._is_closed else self._owners_up(slot)
             self._change_owners(name, key, old=(), new=self._owners[slot])
-        self._idle.pop(name, None)
-        self._expiring.pop(name, None)
+        self._idle.discard(name)
+        self._expiring.discard(name)
         key.waiters += 1
         return key
 
@@ -194,7 +195,7 @@ class KeyWatches:
         if self.cache is not None and idle_count >= limits.KV_IDLE_WATCHES_MAX:
             self._unwatch(name)  # The cache can evict keys much faster than they are swept.
         else:
-            self._idle[name] = None
+            self._idle.add(name)
         self._schedule_sweep()
 
     def key(self, name: bytes) -> _WatchedKey:
@@ -279,7 +280,7 @@ class KeyWatches:
             return
         expired = self._expiring
         self._expiring = self._idle
-        self._idle = {}
+        self._idle = OrderedSet()
         for name in expired:
             self._unwatch(name)
         self.flush()

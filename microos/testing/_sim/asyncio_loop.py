@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 
 import sniffio
 
+from microos._base.ordered_set import OrderedSet
 from microos.testing._sim.gate import Gate
 from microos.testing._sim.simulation import SECOND, TIME_MAX, Simulation, instant
 
@@ -67,7 +68,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         self._thread = threading.get_ident()
         self.numbers = count()
         self._due: deque[tuple[asyncio.Handle, Gate | None]] = deque()
-        self._tasks: dict[Gate | None, dict[asyncio.Task[Any], None]] = {}
+        self._tasks: dict[Gate | None, OrderedSet[asyncio.Task[Any]]] = {}
         """The unfinished tasks of each process, until the process is killed."""
 
     def time(self) -> float:
@@ -81,7 +82,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
 
     def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
         task = NumberedTask(coro, loop=self, **options)
-        tasks = self._tasks.setdefault(_owner_of(options.get("context")), {})
+        tasks = self._tasks.setdefault(_owner_of(options.get("context")), OrderedSet())
         tasks[task] = None
         task.add_done_callback(tasks.pop, context=Context())
         return task

@@ -20,6 +20,7 @@ from microos._admin.attach import attach_admin
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._base.encoding.jsonable import to_jsonable
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import DiagnosticConverter, kind_of
 from microos._endpoints.types import is_async
 from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
@@ -264,7 +265,7 @@ class Cluster(AccountAccess):
         self._rules.separate(zone_by_machine, DISTANCE)
         self._seeds = tuple(f"{machine.ip}:{PORT}" for machine in self._machines[:seeds])
 
-        self._departed: dict[str, None] = {}
+        self._departed: OrderedSet[str] = OrderedSet()
         """The IDs of the nodes that left cleanly and haven't rejoined."""
         self._log: list[LogLine] = []
         self._error: Exception | None = None
@@ -634,7 +635,7 @@ class Cluster(AccountAccess):
         machine.settings(**changes)  # Invalid changes must neither persist nor fail the whole run.
         machine.changes.update(changes)
         if machine.node is not None:
-            self._departed.pop(machine.node.id, None)
+            self._departed.discard(machine.node.id)
         self._boot(machine)
 
     async def open(self, number: int, **changes: Any) -> None:
@@ -702,7 +703,7 @@ class Cluster(AccountAccess):
 
     async def _end(self, number: int, way: Callable[[], Awaitable[None]]) -> None:
         machine = self._machines[number]
-        self._departed[self[number].id] = None
+        self._departed.add(self[number].id)
         await way()
         machine.stop.set()
         await self.wait_until(lambda: not machine.running, 10.0, "the process ended")

@@ -34,6 +34,7 @@ from typing import Literal, Protocol
 import trio
 
 from microos._base import limits
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import Backoff
 from microos._base.types import Address
 from microos._kernel.net.network import Buffer, bind_channel
@@ -242,7 +243,7 @@ class MemoryHost:
         self.up = True
         self.silent = False
         """Whether the host crashed silently, and so neither refuses nor resets connections."""
-        self.streams: dict[MemoryStream, None] = {}
+        self.streams: OrderedSet[MemoryStream] = OrderedSet()
 
     def has_spare_descriptors(self) -> bool:
         return True
@@ -508,7 +509,7 @@ class MemoryStream:
         self.broken = False
         self._out: _Direction
         self._in: _Direction
-        host.streams[self] = None
+        host.streams.add(self)
 
     async def send_all(self, data: Buffer) -> None:
         self._require_open()
@@ -583,13 +584,13 @@ class MemoryStream:
         if not self.closed:
             self.broken = True
             self._out.discard_in_flight()
-            self.host.streams.pop(self, None)
+            self.host.streams.discard(self)
             self._wake()
 
     def end(self) -> None:
         """Close this end without notifying the peer."""
         self.closed = True
-        self.host.streams.pop(self, None)
+        self.host.streams.discard(self)
         self._wake()
 
     def _wake(self) -> None:

@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from microos._admin.attach import attach_admin
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import Address
 from microos._hosting.workers.lifetime import CompanionLifetime
 from microos._hosting.workers.sharing import (
@@ -67,7 +68,7 @@ class SharedDirectory:
         """The worker that has started the latest agent."""
         self.pids = count(1)
         self.registrations: dict[Path, WorkerRegistration] = {}
-        self.live: dict[Path, None] = {}
+        self.live: OrderedSet[Path] = OrderedSet()
 
     def reboot(self) -> None:
         """Make the registrations of the workers, which have all died, prove nothing any longer."""
@@ -183,7 +184,7 @@ class SimulatedWorker(WorkerRegistry):
         await clock.sleep(seconds)
 
     def _release_locks(self) -> None:
-        self._shared.live.pop(self._path, None)
+        self._shared.live.discard(self._path)
         if self.own.is_member:
             self._shared.disk.kill()
 
@@ -214,4 +215,4 @@ class SimulatedWorker(WorkerRegistry):
     async def _store(self) -> None:
         self._require_running()
         self._shared.registrations[self._path] = self.own
-        self._shared.live[self._path] = None
+        self._shared.live.add(self._path)

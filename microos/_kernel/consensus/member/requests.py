@@ -17,6 +17,7 @@ import trio
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.clock import Clock
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.disk.storage import RaftStorage
@@ -117,9 +118,9 @@ class RaftRequests:
 
     def __post_init__(self) -> None:
         self._context = 0
-        self._admitted: dict[PendingCommands, None] = {}
+        self._admitted: OrderedSet[PendingCommands] = OrderedSet()
         """The commands that are being proposed, up to `LOG_REQUESTS_MAX` of them."""
-        self._queued: dict[PendingCommands, None] = {}
+        self._queued: OrderedSet[PendingCommands] = OrderedSet()
         """The commands that are waiting for room among the admitted ones, oldest first."""
         self._by_key: dict[CommandKey, PendingCommands] = {}
         """Every admitted command that hasn't been applied yet."""
@@ -139,7 +140,7 @@ class RaftRequests:
         except MicroosError as error:
             pending.done(error)
             return
-        self._queued[pending] = None
+        self._queued.add(pending)
         self._schedule_turn()
 
     def _check(self, pending: PendingCommands) -> None:
@@ -155,9 +156,9 @@ class RaftRequests:
 
     def remove(self, pending: PendingCommands) -> None:
         """Stop resending commands and waiting for them. Idempotent."""
-        self._queued.pop(pending, None)
+        self._queued.discard(pending)
         if pending in self._admitted:
-            del self._admitted[pending]
+            self._admitted.remove(pending)
             for key in pending.unapplied:
                 del self._by_key[key]
             if self._queued:
@@ -309,9 +310,9 @@ class RaftRequests:
             pending = next(iter(self._queued))
             if by_key and len(by_key) + len(pending.keys) > limits.LOG_REQUESTS_MAX:
                 return
-            del self._queued[pending]
+            self._queued.remove(pending)
             if by_key.keys().isdisjoint(pending.keys):
-                self._admitted[pending] = None
+                self._admitted.add(pending)
                 by_key.update(dict.fromkeys(pending.keys, pending))
             else:  # An earlier attempt, whose cancellation hasn't arrived yet.
                 pending.done(

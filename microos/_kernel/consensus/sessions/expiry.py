@@ -16,6 +16,7 @@ import trio
 from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.local.runtime import Runtime
@@ -111,7 +112,7 @@ class SessionExpiry:
         self._leading = False
         """Whether this node leads, and has initialized the deadlines in its term."""
         self._deadlines: dict[SessionId, float] = {}
-        self._unsettled: dict[SessionId, None] = {}
+        self._unsettled: OrderedSet[SessionId] = OrderedSet()
         """The sessions whose expiry or checkpoint has been proposed, but not yet applied."""
         self._deadlines_moved = ResettableEvent()
         self.nursery: trio.Nursery | None = None
@@ -124,13 +125,13 @@ class SessionExpiry:
                     self._deadlines[session] = self._clock.now() + info.ttl
                     self._deadlines_moved.set()
             case SessionChanged(session):
-                self._unsettled.pop(session, None)
+                self._unsettled.discard(session)
                 # Recheck the deadlines, because a session can't expire while an update to it is
                 # pending.
                 self._deadlines_moved.set()
             case SessionEnded(session):
                 self._deadlines.pop(session, None)
-                self._unsettled.pop(session, None)
+                self._unsettled.discard(session)
 
     def lead(self, term: Term) -> None:
         """Start tracking all sessions' deadlines, because this node became leader in `term`."""
@@ -237,7 +238,7 @@ class SessionExpiry:
 
     def _expire(self, due: tuple[SessionId, ...]) -> None:
         if due and self._propose(ExpireSessions(due)):
-            self._unsettled.update(dict.fromkeys(due))
+            self._unsettled.update(due)
 
     def _checkpoint(self, silent: tuple[SessionId, ...]) -> None:
         now = self._clock.now()
@@ -246,7 +247,7 @@ class SessionExpiry:
             self._check_link(info.node_id)
             remaining = max(0.0, self._deadlines[session_id] - now)
             if self._propose(CheckpointSession(session_id, min(remaining, info.ttl))):
-                self._unsettled[session_id] = None
+                self._unsettled.add(session_id)
 
     def _propose(self, command: ExpireSessions | CheckpointSession) -> bool:
         """Propose a command if this node is still the leader. The command is never forwarded."""
@@ -294,4 +295,4 @@ class SessionExpiry:
 
     def _remove_checkpoint(self, session_id: SessionId) -> None:
         if self._propose(CheckpointSession(session_id, None)):
-            self._unsettled[session_id] = None
+            self._unsettled.add(session_id)

@@ -24,6 +24,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.alarm import TimerAlarm
 from microos._kernel.calls.data_path import node_stopped_error
 from microos._kernel.calls.driver import CallDriver
@@ -65,7 +66,7 @@ class _SessionQueue:
 
     def __init__(self, session: NodeSession | None) -> None:
         self.session = session
-        self.waiting: dict[_Command, None] = {}
+        self.waiting: OrderedSet[_Command] = OrderedSet()
         self.in_flight = 0
 
 
@@ -144,7 +145,7 @@ class CommandSender:
         queue = self._queues.get(session)
         if queue is None:
             queue = self._queues[session] = _SessionQueue(session)
-        queue.waiting[command] = None
+        queue.waiting.add(command)
 
         if self._batches_in_flight or len(queue.waiting) > 1:
             # The sender is busy, so let the commands of this iteration form a batch.
@@ -211,7 +212,7 @@ class CommandSender:
 
         # The leader's endpoint takes a single command, and sessions are opened one at a time.
         if len(queue.waiting) == 1 or first.at_leader or queue.session is None:
-            del queue.waiting[first]
+            queue.waiting.remove(first)
             return [first]
 
         # A batch has the deadline of its first command, so the others' must be close to it.
@@ -227,7 +228,7 @@ class CommandSender:
             commands.append(command)
 
         for command in commands:
-            del queue.waiting[command]
+            queue.waiting.remove(command)
         return commands
 
     def _post(self, sent: _SentBatch) -> None:
@@ -283,7 +284,7 @@ class CommandSender:
     def _cancel(self, queue: _SessionQueue, command: _Command) -> None:
         sent = command.sent
         if sent is None:
-            queue.waiting.pop(command, None)
+            queue.waiting.discard(command)
             self._forget_if_idle(queue)
             return
         self._finish(sent, command)
@@ -326,7 +327,7 @@ class CommandSender:
         now = self._scheduler.now()
         for queue in list(self._queues.values()):
             for command in [each for each in queue.waiting if each.deadline <= now]:
-                del queue.waiting[command]
+                queue.waiting.remove(command)
                 command.waiter.settle(
                     NoQuorumError(
                         "the command was not sent: it timed out behind earlier commands that the "

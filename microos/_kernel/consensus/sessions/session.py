@@ -8,6 +8,7 @@ from typing import Literal
 
 from microos._base import limits
 from microos._base.concurrency import shared_state
+from microos._base.ordered_set import OrderedSet
 from microos._base.types import SessionId
 from microos.errors import NoQuorumError
 
@@ -61,9 +62,9 @@ class NodeSession:
         """The result of `suspended` when the latest acknowledged keep-alive was sent."""
         self._ended = ""
         self._sequence = 0
-        self._open: dict[int, None] = {}
+        self._open: OrderedSet[int] = OrderedSet()
         """The unfinished commands, apart from the stragglers."""
-        self._stragglers: dict[int, None] = {}
+        self._stragglers: OrderedSet[int] = OrderedSet()
         self._on_lost: dict[object, Callable[[], None]] = {}
 
     @property
@@ -149,7 +150,7 @@ class NodeSession:
         """Allocate the next sequence number."""
         with shared_state.lock:
             self._sequence += 1
-            self._open[self._sequence] = None
+            self._open.add(self._sequence)
             # The log keeps a limited number of results after `acknowledged`. A command that is
             # stuck must not hold up the others, so they acknowledge past it and list it instead.
             oldest = self._sequence - LAG_MAX
@@ -161,15 +162,15 @@ class NodeSession:
         if len(self._stragglers) == limits.SESSION_STRAGGLERS_MAX:
             # This takes sequence numbers that nobody will finish, because an exception from a
             # signal handler has interrupted their senders.
-            del self._stragglers[next(iter(self._stragglers))]
-        self._stragglers[sequence] = None
-        del self._open[sequence]
+            self._stragglers.remove(next(iter(self._stragglers)))
+        self._stragglers.add(sequence)
+        self._open.remove(sequence)
 
     def finish(self, sequence: int) -> None:
         """Record that nobody is waiting for the result of a command anymore."""
         with shared_state.lock:
-            self._open.pop(sequence, None)
-            self._stragglers.pop(sequence, None)
+            self._open.discard(sequence)
+            self._stragglers.discard(sequence)
 
     @property
     def acknowledged(self) -> int:

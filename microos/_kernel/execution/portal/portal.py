@@ -27,6 +27,7 @@ import trio
 from microos._base import limits
 from microos._base.concurrency.callbacks import in_context
 from microos._base.concurrency.task_pool import TaskPool
+from microos._base.ordered_set import OrderedSet
 from microos._base.process import forks
 from microos._kernel.execution.handle import context_for_node
 from microos._kernel.execution.portal.activity import drop_foreign_activity
@@ -98,7 +99,7 @@ class PortalRequest:
         self._finish()
 
     def _finish(self) -> None:
-        self._portal.requests.pop(self, None)
+        self._portal.requests.discard(self)
         self._done()
 
     def cancel(self) -> None:
@@ -179,7 +180,7 @@ class Portal:
         self.spawn = spawn
         self._process = forks.process
         self._token = trio.lowlevel.current_trio_token()
-        self.requests: dict[PortalRequest, None] = {}
+        self.requests: OrderedSet[PortalRequest] = OrderedSet()
         """The requests that haven't finished."""
         self._inbox: deque[Item] = deque()
         self._is_woken = False
@@ -188,7 +189,7 @@ class Portal:
         self._pipe_reader = -1
         self._pipe_writer = -1
         """The pipe that wakes the node's thread. Both ends are -1 until `_run` has started."""
-        self._cleanups: dict[trio.CancelScope, None] | None = {}
+        self._cleanups: OrderedSet[trio.CancelScope] | None = OrderedSet()
         """The cancel scopes of pending `wait_for_cleanup` calls; None after `abandon_cleanups`."""
 
     # Called from other threads.
@@ -210,7 +211,7 @@ class Portal:
             coroutine.close()
             raise
         request = PortalRequest(self, coroutine, done)
-        self.requests[request] = None
+        self.requests.add(request)
         self.post(request)
         return request
 

@@ -26,6 +26,7 @@ from microos._base import limits
 from microos._base.concurrency import shared_state
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.failures.exceptions import mark_as_request_error, release_all, release_frames
+from microos._base.ordered_set import OrderedSet
 from microos._base.process import forks
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.execution.handle import (
@@ -99,7 +100,7 @@ class _ThreadJob:
     """An application function that runs in a worker thread."""
 
     def __init__(self) -> None:
-        self.requests: dict[Interruptible, None] = {}
+        self.requests: OrderedSet[Interruptible] = OrderedSet()
         """The operations that the function is waiting for."""
         self._is_running = False
         self.is_abandoned = False
@@ -139,7 +140,7 @@ class _ThreadJob:
 
     def begin(self, request: Interruptible) -> None:
         """Register an operation started by the function. Called in the worker thread."""
-        self.requests[request] = None
+        self.requests.add(request)
         if self.is_abandoned:
             request.cancel()
 
@@ -251,7 +252,7 @@ class BlockingFrontEnd(FrontEnd):
         self.post = portal.post
         self._call_pool = _HandlerPool(threads, observe)
         self._stream_pool = _HandlerPool(threads, observe)
-        self._cleanups: dict[object, None] = {}
+        self._cleanups: OrderedSet[object] = OrderedSet()
         """One key for each discarded error that a thread has yet to finish with."""
         self.is_in_event_loop: Callable[[], bool] = lambda: False
         """Returns whether the current thread is running the application's event loop."""
@@ -351,7 +352,7 @@ class BlockingFrontEnd(FrontEnd):
             raise
         finally:
             if job is not None:
-                del job.requests[request]
+                job.requests.remove(request)
 
         value = request.result()
         return self.wrap(value) if isinstance(value, Handle) else value
@@ -379,7 +380,7 @@ class BlockingFrontEnd(FrontEnd):
 
     def discard(self, error: BaseException) -> None:
         key = object()
-        self._cleanups[key] = None
+        self._cleanups.add(key)
         _release_in_thread(error, partial(self._cleanups.pop, key))
 
     def adapt(
@@ -565,7 +566,7 @@ class ThreadBlock(HeldBlock):
             raise
         finally:
             if job is not None and isinstance(held, PortalRequest):
-                del job.requests[held]
+                job.requests.remove(held)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._process != forks.process:

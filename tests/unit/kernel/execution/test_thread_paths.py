@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.ordered_set import OrderedSet
 from microos._kernel.execution.scheduler import Scheduler
 from microos._kernel.execution.thread_paths import ThreadPaths
 from microos.errors import UnavailableError
@@ -36,7 +37,7 @@ class FakeRegistry:
     """Opens a `FakePath` whenever the pool asks for one."""
 
     def __init__(self) -> None:
-        self.open: dict[Any, None] = {}
+        self.open: OrderedSet[Any] = OrderedSet()
         self.on_error: Callable[..., None] = do_nothing
 
     def can_grow(self) -> bool:
