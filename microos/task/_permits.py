@@ -26,7 +26,7 @@ WAIT_MAX = 0.25
 class PermitRequest:
     def __init__(self, assignment: Assignment) -> None:
         self.assignment = assignment
-        self.has_permit = False
+        self.is_granted = False
         self.is_decided = trio.Event()
 
 
@@ -57,7 +57,7 @@ class ProcessPermits:
                 await request.is_decided.wait()
         if not request.is_decided.is_set():
             self.hand_back_all()  # Any that stayed would overtake this one.
-        return request.has_permit
+        return request.is_granted
 
     def release(self) -> None:
         self._used -= 1
@@ -72,7 +72,7 @@ class ProcessPermits:
             waiter = self._next_waiter()
             self._waiters.remove(waiter)
             self._used += 1
-            waiter.has_permit = True
+            waiter.is_granted = True
             waiter.is_decided.set()
 
     def _next_waiter(self) -> PermitRequest:

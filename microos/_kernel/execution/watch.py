@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, TypeVar
 
-import trio
-
+from microos._base.concurrency.resettable_event import ResettableEvent
+from microos._base.ordered_set import OrderedSet
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.iterator import ClosableIterator, Release
 
@@ -22,7 +22,7 @@ class _WatchSignal:
     """A watch's change signal, kept separate so that abandoned watches can be garbage collected."""
 
     def __init__(self) -> None:
-        self.changed = trio.Event()
+        self.changed = ResettableEvent()
         self.changed.set()
         self.is_stale = True
         """Whether the reader has yet to receive the latest state."""
@@ -32,7 +32,7 @@ class WatchRegistry:
     """The open watches, indexed by the key of the state that they follow."""
 
     def __init__(self) -> None:
-        self._open: dict[str, dict[_WatchSignal, None]] = {}
+        self._open: dict[str, OrderedSet[_WatchSignal]] = {}
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the watched keys."""
@@ -70,11 +70,11 @@ class WatchRegistry:
                 signal.changed.set()
 
     def _add(self, key: str, signal: _WatchSignal) -> Release:
-        self._open.setdefault(key, {})[signal] = None
+        self._open.setdefault(key, OrderedSet()).add(signal)
         return partial(self._remove, key, signal)
 
     def _remove(self, key: str, signal: _WatchSignal) -> None:
-        del self._open[key][signal]
+        self._open[key].remove(signal)
         if not self._open[key]:
             del self._open[key]
 
@@ -126,7 +126,7 @@ class Watch(ClosableIterator[T]):
             # There is no `await` from here on, so a cancellation can't lose the change.
             is_newer = signal.is_stale
             signal.is_stale = False
-            signal.changed = trio.Event()
+            signal.changed.clear()
             # Read the state even if only `check` woke us, because this raises if access is revoked.
             state = self._current()
             if is_newer:
