@@ -249,6 +249,7 @@ PURE_MODULES = (
         "_base.encoding.hashing",
         "_base.timing.hlc",
         "_base.limits",
+        "_base.ordered_set",
         "_base.types",
     ),
     *("_base.python.exports", "_base.timing.timers", "_base.overload.window"),
