@@ -3,7 +3,7 @@
 A `trio.Event` can be set only once, so each change needs a new one. Replacing it by hand is easy to
 get wrong: a task that still waits for the old event is never woken.
 
-The usual loop clears the event *before* it looks at the state. A change during the work then sets
+The usual loop clears the event **before** it looks at the state. A change during the work then sets
 it again, and `wait` returns immediately:
 
     while True:
