@@ -7,7 +7,7 @@ Raft leader commits each slot's handover once the new owners are in sync.
 If every node is stopping, none can take the slots. Each then keeps serving its replicas until the
 others' application code has finished too. A sole owner saves them (`saved_keys.py`).
 
-If most voters are stopping, the last member doesn't get the slots to itself (`ring/planner.py`).
+If most voters are stopping, the last member doesn't get the slots to itself (`ring/next_epoch.py`).
 The handover then ends once it shares them with one stopping node, and therefore has every key.
 """
 

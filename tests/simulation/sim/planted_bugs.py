@@ -490,7 +490,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="settles-before-replicas-are-in-sync",
         breaks="A slot settles before its new owners are in sync.",
-        module="microos.ring.planner",
+        module="microos.ring.migrations",
         text="return not is_awaited and in_sync >= quorum_size(len(replica_set))",
         replacement="return True",
         scenario="ring_churn",

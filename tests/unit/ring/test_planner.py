@@ -25,15 +25,15 @@ from microos.ring.epochs import (
     RingTransition,
     SettleSlots,
 )
+from microos.ring.next_epoch import PROBATION
 from microos.ring.planner import (
     PAUSE_REASON,
-    PROBATION,
-    REMOVAL_WINDOW,
     SETTLE_INTERVAL,
     RingCommandFinished,
     RingPlanner,
 )
 from microos.ring.quorum import quorum_size
+from microos.ring.removal_limit import REMOVAL_WINDOW
 from microos.ring.reports import InSyncReport, RingMemberTable, RingMemberView
 from microos.ring.ring import SLOT_SET_BYTES, SLOTS, ReplicaOwner, slot_set, slots_in
 from microos.settings import RingSettings
