@@ -14,6 +14,8 @@ which describes the latest boot that the leader has heard of. The first matching
 
 So "live" isn't the opposite of "dead". A live owner may still respond, and is worth waiting for. A
 dead one only appears to have failed, and may be serving requests behind a partition.
+
+Threads: node only.
 """
 
 from collections.abc import Iterable

@@ -4,8 +4,8 @@ A new epoch makes a slot joint: it has a current and a next replica set, and ope
 quorum in both (`epochs.py`). The next owners copy the slot's entries, and report to the leader when
 they are in sync. The planner can end the migration in two ways:
 
-    settle   Every live next owner is in sync, and they form a quorum. Any earlier, a read could
-             reach only replicas that lack an acknowledged write.
+    settle   Every live next owner is in sync, and they form a quorum. Without that quorum, a read
+             could reach only replicas that lack an acknowledged write.
     fence    The next owners wait for a current owner that stays dead, and its fellow owners are
              known to have exited, as when only two of three machines return from a power cut.
              The slot gives up its entries and starts empty, rather than stay unavailable.
@@ -13,6 +13,8 @@ they are in sync. The planner can end the migration in two ways:
 Both commands name the ring revision that we judged by, and the state machine skips any slot that
 has changed since. A decision is therefore safe even if our ring is stale, or if it relies on a
 report from an owner whose ring is newer than ours.
+
+Threads: node only.
 """
 
 from collections.abc import Collection, Iterable

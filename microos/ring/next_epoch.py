@@ -20,6 +20,8 @@ A decommissioned process is always out. Two rules protect against failures that 
   stops last, the other voters could return, elect a leader, and wait for that machine forever. So a
   stopping owner stays as the second member. The last machine still has every key, but can't serve
   any until another one is back.
+
+Threads: node only.
 """
 
 from collections.abc import Collection

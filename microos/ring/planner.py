@@ -14,7 +14,7 @@ compares the ring with what it should be, and issues the first of these commands
     SettleSlots             a slot's next owners are in sync              migrations.py
 
 Those modules hold the rules, and `liveness.py` says who counts as live or dead. This module owns
-the order and the timing. A paused ring gets no new epoch, but its migrations still finish.
+the order and the timing. While the ring is paused, we propose no epoch, but slots still settle.
 
 Commands are issued one at a time:
 
@@ -35,10 +35,9 @@ Invariants:
 - `wake` forgets the deadline, so whatever makes it wait for a time must set the deadline again, as
   `_has_come` does. Otherwise, nothing would happen until the next message.
 
-The planner does no I/O and isn't thread-safe. `OwnershipProposer` drives it in the node's thread,
-and discards it when the node stops leading.
-
 Source: the health score comes from Lifeguard (arXiv:1707.00788).
+
+Threads: node only. `OwnershipProposer` drives the planner while this node is the leader.
 """
 
 from enum import Enum, auto
@@ -104,7 +103,7 @@ class _PlannerPhase(Enum):
 
 
 class _PendingEpoch(NamedTuple):
-    """An epoch that the ring needs, from when we notice that until a new epoch is committed."""
+    """An epoch that the ring needs, and that is being debounced or has yet to be committed."""
 
     plan: EpochPlan
     first_change_at: float
@@ -174,8 +173,9 @@ class RingPlanner:
             return
 
         # When a cluster's only member restarts, it loads the keys that it had saved, and then
-        # submits `RestoreRing` itself. That fails if the ring has changed in the meantime, and the
-        # keys would be lost. So while a node is restoring and no current owner is live, we wait.
+        # takes over the ring with `RestoreRing`. To us, the slots seem to have lost all their
+        # owners, so we would settle them empty, and the saved keys would be discarded. We therefore
+        # do nothing while a node is restoring, unless some current owner is still live.
         liveness = self._liveness
         state = liveness.state
         if any(view.is_restoring(state.restorer) for view in liveness.views.values()):

@@ -3,7 +3,7 @@
 Suppose that a partition separates three members from six, and that most voters are among the three.
 Their leader sees six dead members. If it removed them, the smaller side would take over the entire
 ring. So only a minority of the members may be removed as dead within `REMOVAL_WINDOW`. Beyond that,
-the planner pauses the ring, which stops all new epochs:
+the planner pauses the ring, which then rejects every proposed epoch:
 
                     a removal is due, and `is_exceeded`
         running ────────────────────────────────────────▶ paused
@@ -16,6 +16,8 @@ removals doesn't.
 There are two exceptions. One member may always be removed, even from a ring of two. And the members
 of one failure domain (a zone or, failing that, a host) among three or more count as a minority
 however many they are, because machines may run different numbers of members.
+
+Threads: node only.
 """
 
 from collections import deque
