@@ -15,6 +15,8 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 import trio
 
+from microos._base.concurrency.resettable_event import ResettableEvent
+from microos._base.ordered_set import OrderedSet
 from microos._base.timing.clock import Clock
 from microos._kernel.execution.handle import in_node, in_node_now
 from microos.errors import MicroosError
@@ -102,17 +104,17 @@ class WaitQueue:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        self._waiters: dict[Waiter[None], None] = {}
+        self._waiters: OrderedSet[Waiter[None]] = OrderedSet()
 
     async def park(self) -> None:
         waiter = self._scheduler.waiter()
-        self._waiters[waiter] = None
+        self._waiters.add(waiter)
         await waiter.wait(partial(self._waiters.pop, waiter, None))
 
     def unpark_all(self) -> None:
         if self._waiters:
             waiters = self._waiters
-            self._waiters = {}
+            self._waiters = OrderedSet()
             for waiter in waiters:
                 waiter.settle(None)
 
@@ -196,7 +198,7 @@ class TrioScheduler:
         self.nursery: trio.Nursery | None = None
         """The nursery for data connections and streams, or None unless `run` is active."""
         self._soon: list[Callable[[], object]] = []
-        self._has_work = trio.Event()
+        self._has_work = ResettableEvent()
 
     @property
     def is_closed(self) -> bool:
@@ -269,7 +271,7 @@ class TrioScheduler:
             async with trio.open_nursery() as self.nursery:
                 while True:
                     await self._has_work.wait()
-                    self._has_work = trio.Event()
+                    self._has_work.clear()
                     # Whatever these functions schedule waits for the next round, so that they can't
                     # keep the other tasks from running.
                     functions = self._soon

@@ -28,8 +28,10 @@ import trio
 from msgspec.structs import replace
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder
 from microos._base.encoding.hashing import xxh3
+from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.timing.clock import Clock
@@ -184,8 +186,8 @@ class DurableStore:
         self._expiry = DurableExpiry(kernel, self.state_machine)
 
         # What a member needs in order to respond to other nodes.
-        self._state_changed = trio.Event()
-        """Set, and then replaced, whenever the state machine changes."""
+        self._state_changed = ResettableEvent()
+        """Pulsed whenever the state machine changes."""
         self._recent_changes: deque[_KeyChange] = deque()
         """The changes since `_forgotten_up_to`, oldest first."""
         self._forgotten_up_to = 0
@@ -195,7 +197,7 @@ class DurableStore:
         self._turns = _UpdateTurns(self._clock)
 
         # This node's own watches.
-        self._watchers: dict[int, dict[trio.Event, None]] = {}
+        self._watchers: dict[int, OrderedSet[trio.Event]] = {}
         """The events of the waiting watchers, keyed by name hash."""
         self._watched_buckets: Counter[str] = Counter()
         """The number of watchers in each bucket."""
@@ -469,14 +471,14 @@ class DurableStore:
         """Yield an event that is set once the key may have changed."""
         changed = trio.Event()
         name_hash = xxh3(name)
-        self._watchers.setdefault(name_hash, {})[changed] = None
+        self._watchers.setdefault(name_hash, OrderedSet()).add(changed)
         self._watched_buckets[bucket] += 1
         try:
             if not self._is_polling:
                 self._is_polling = self._kernel.tasks.spawn(self._poll)
             yield changed
         finally:
-            del self._watchers[name_hash][changed]
+            self._watchers[name_hash].remove(changed)
             if not self._watchers[name_hash]:
                 del self._watchers[name_hash]
             self._watched_buckets[bucket] -= 1
@@ -544,8 +546,7 @@ class DurableStore:
             self._on_snapshot_restored()
 
         self._expiry.applied()
-        self._state_changed.set()
-        self._state_changed = trio.Event()
+        self._state_changed.pulse()
 
     def _on_snapshot_restored(self) -> None:
         """Forget all changes, because a snapshot doesn't say which keys it has replaced."""
