@@ -1374,7 +1374,7 @@ PLANTED_BUGS = (
         name="runs-a-task-that-it-should-hand-back",
         breaks="A task that has waited too long for a child starts without one being free.",
         module="microos.task._permits",
-        text="return request.has_slot",
+        text="return request.is_granted",
         replacement="return True",
         scenario="tests/unit/task/test_prefetching.py::"
         "test_kills_and_pauses_cause_no_extra_run_and_lose_no_task",
