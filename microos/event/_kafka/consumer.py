@@ -388,9 +388,9 @@ class _Membership:
         now = self._clock.now()
 
         # The polling thread only calls again if the commit that we asked for has succeeded. That
-        # renews the lease, and lets the *announced* events start: after a crash, an event must be
+        # renews the lease, and lets the write-ahead events start: after a crash, an event must be
         # committed as running before it may run.
-        starts_announced = core.has_announced  # Read this first, because `committed` resets it.
+        starts_events = core.has_write_ahead  # Read this first, because `committed` resets it.
         core.committed()
         self._renew_lease(now)
 
@@ -404,11 +404,11 @@ class _Membership:
         self._dispatcher.dispatch(self._consumer._interventions if batch else None)
 
         topics = self.topics
-        may_poll = await self._hold_poller(now, awaits_commit=is_releasing or starts_announced)
+        may_poll = await self._hold_poller(now, awaits_commit=is_releasing or starts_events)
         commits = self._request_commits(now)
 
-        # Leaving and starting announced events need another exchange, which a poll would delay.
-        is_in_a_hurry = must_leave or core.has_announced
+        # Leaving and a write-ahead need another exchange, which a poll would delay.
+        is_in_a_hurry = must_leave or core.has_write_ahead
         return _PollerActions(
             commits=commits,
             topics=topics,

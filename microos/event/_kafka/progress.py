@@ -15,6 +15,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate, pairwise
+from math import inf
 from operator import attrgetter
 
 import msgspec
@@ -22,7 +23,8 @@ import msgspec
 from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.limits import MIB
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
-from microos.event._groups.delivery import CROWDED, ConsumerCore, _PartitionCursor, _PendingEvent
+from microos.event._groups.delivery import TOO_MANY_UNDECODABLE, ConsumerCore
+from microos.event._groups.partition import Partition
 from microos.event._record import StoredEvent
 
 MARK = "microos1:"
@@ -137,6 +139,7 @@ class PushedConsumerCore(ConsumerCore):
     """
 
     _partition_count = 1 << 32
+    _can_reread = False
     _held_events_max = 384
     _held_bytes_max = MIB
     waits_for_read = False
@@ -154,22 +157,19 @@ class PushedConsumerCore(ConsumerCore):
                     partition, StoredEvent(each.position, each.key << 32 | number, each.record)
                 )
         partition.has_progress |= until > partition.position
-        self._advance(partition, until)
-        if self._delayed:
+        self._buffer.advance(partition, until)
+        if self.deadline < inf:
             self._make_room(partition)
 
-    def _make_room(self, partition: _PartitionCursor) -> None:
+    def _make_room(self, partition: Partition) -> None:
         """Give up on the undecodable events behind which too many others have queued up."""
         waiting = self._waiting_for_code(partition)
-        waiting.sort(key=lambda event: len(self._held_by(event)))
+        waiting.sort(key=lambda event: len(self._buffer.queue_of(event)))
         while self._hold_too_much(waiting):
             event = waiting.pop()
-            self._stop_scheduling({event.stored.position})
+            self._scheduler.remove({event.stored.position})
             event.attempts += 1  # As with any dead letter, the last attempt counts.
-            self._give_up_waiting(event, CROWDED)
-
-    def _held_by(self, event: _PendingEvent) -> Sequence[_PendingEvent]:
-        return self._queues[self._queue_of(event.stored)]
+            self._give_up_waiting(event, TOO_MANY_UNDECODABLE)
 
     def touch(self, stored: StoredEvent | None = None) -> None:
         """Include an event's partition, or else any partition, in the next commit."""
@@ -178,9 +178,9 @@ class PushedConsumerCore(ConsumerCore):
             self._partitions[number].has_progress = True
 
     @property
-    def has_announced(self) -> bool:
+    def has_write_ahead(self) -> bool:
         """Whether any events will start as soon as the last prepared commit has succeeded."""
-        return bool(self._announced)
+        return self._scheduler.is_writing_ahead
 
     def backlogs(self) -> dict[int, int]:
         """Return the number of events in memory for each partition that has any."""
@@ -190,17 +190,10 @@ class PushedConsumerCore(ConsumerCore):
 
     def memory(self) -> int:
         """Return an estimate of the bytes that the events in memory take, once they are running."""
-        count = self._pending_count
+        count, size = self._buffer.count, self._buffer.size
         if not count:
             return 0
-        may_run = min(len(self._queues), self._parallel)
-        copies = RUNNING_COPIES * may_run * self._pending_bytes // count
-        return (
-            self._pending_bytes
-            + copies
-            + EVENT_OVERHEAD * count
-            + QUEUE_OVERHEAD * len(self._queues)
-        )
-
-    def _evict_successors(self, *_: object) -> None:
-        """Keep the events that are queued behind a failed one, because they can't be reread."""
+        queues = len(self._buffer.queues)
+        may_run = min(queues, self._parallel)
+        copies = RUNNING_COPIES * may_run * size // count
+        return size + copies + EVENT_OVERHEAD * count + QUEUE_OVERHEAD * queues

@@ -93,14 +93,14 @@ def test_commit_lists_the_running_events_but_not_the_backlog() -> None:
     assert {each.position + 1 for each in progress} == first_waiting
 
 
-def test_reads_do_not_visit_partitions_that_are_in_step() -> None:
+def test_reads_do_not_visit_partitions_that_share_a_position() -> None:
     core = core_with_all_partitions()
     core.next_read()
     core.offer(StoredEvent(1, 1, b""))
     core.read_until(1)
 
     assert core.next_read() == (1, (1 << PARTITIONS) - 1)
-    assert core._out_of_step == {}
+    assert core._buffer._unshared == {}
 
 
 def test_an_inherited_backoff_is_bounded_whatever_the_clocks_say() -> None:
