@@ -301,7 +301,7 @@ class EventBuffer:
         return True
 
     def remove(self, partition: Partition, event: PendingEvent) -> PendingEvent | None:
-        """Remove the first event of a queue for good, and return the next one, if there is any."""
+        """Remove the first event of a queue, which is acknowledged, and return the next, if any."""
         stored = event.stored
         key = stored.key
         del partition.pending[stored.position]
