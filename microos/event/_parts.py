@@ -19,6 +19,7 @@ from microos.errors import UnavailableError
 from microos.event._groups.attempts import EventForwarder
 from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LagMeter
+from microos.event._groups.log_consumer import LogConsumer
 from microos.event._groups.node_groups import ConsumerGroups
 from microos.event._groups.remedies import EventFailures
 from microos.event._groups.state_machine import GroupStateMachine
@@ -95,12 +96,12 @@ class EventParts:
 
     def build_consumers(
         self, declared: DurableSubscription, subscriber: MessageSubscriber | EventForwarder
-    ) -> list[GroupConsumer]:
+    ) -> tuple[LogConsumer, *tuple[GroupConsumer, ...]]:
         """Return a subscription's consumer for each place where its events are stored."""
-        consumer = GroupConsumer(self.consumer_groups.context, declared, subscriber)
+        consumer = LogConsumer(self.consumer_groups.context, declared, subscriber)
         if self.broker is not None and any(map(is_broker_topic, declared.patterns)):
-            return [consumer, self.broker.consumer(consumer)]
-        return [consumer]
+            return consumer, self.broker.consumer(consumer)
+        return (consumer,)
 
     @contextmanager
     def read_timeout(self, operation: str, timeout: float) -> Iterator[None]:

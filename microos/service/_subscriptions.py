@@ -200,7 +200,7 @@ class HttpSubscriptions:
     def _start(self, declared: DurableSubscription) -> tuple[WebhookForwarder, list[GroupConsumer]]:
         service, _, _ = declared.name.rpartition(".")
         forwarder = self._sender.forwarder(service)
-        consumers = self._events.build_consumers(declared, forwarder)
+        consumers = list(self._events.build_consumers(declared, forwarder))
         for consumer in consumers:
             self._events.consumer_groups.start(consumer)
         self._running[declared] = forwarder, consumers

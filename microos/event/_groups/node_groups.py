@@ -127,7 +127,7 @@ class ConsumerGroups:
             await consumer.has_joined.wait()
 
     def _with_handlers(self) -> list[GroupConsumer]:
-        return [each for each in self.consumers if not each.is_forwarding]
+        return [each for each in self.consumers if not each.is_pushing]
 
     def why_not_joined(self) -> str:
         """Return what `wait_joined` is waiting for and what to do, or an empty string."""

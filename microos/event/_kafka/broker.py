@@ -9,6 +9,7 @@ from weakref import WeakSet
 import trio
 
 from microos._kernel.kernel import Kernel
+from microos.event._groups.log_consumer import LogConsumer
 from microos.event._groups.state_machine import ConsumerGroup
 from microos.event._groups.subscriber import GroupConsumer
 from microos.event._kafka import reader
@@ -53,7 +54,7 @@ class KafkaBroker:
                 "digits, periods, hyphens and underscores, and doesn't start with an underscore"
             )
 
-    def consumer(self, log_consumer: GroupConsumer) -> GroupConsumer:
+    def consumer(self, log_consumer: LogConsumer) -> GroupConsumer:
         for pattern in filter(is_broker_topic, log_consumer.declared.patterns):
             self.check_topic(pattern.replace("*", "x"))
         return KafkaConsumer(log_consumer, self._cluster)

@@ -13,7 +13,7 @@ Group membership is a lease that each successful commit renews, because librdkaf
 its heartbeats. If Kafka evicts this consumer, or no commit succeeds within the session timeout, the
 handlers are cancelled and the consumer rejoins.
 
-The handler also has an ordinary `GroupConsumer`, its *log consumer*. That one registers the group
+The handler also has a `LogConsumer`, its *log consumer*. That one registers the group
 with the cluster, and delivers whatever is in the cluster's own log: platform events, dead letters,
 and events from before the move to Kafka. Failing events are reported to the same state machine, so
 that operators list, retry and skip them in the usual way.
@@ -44,19 +44,20 @@ from microos.event._groups.commands import (
     CRASHES_MAX,
     BrokerFailure,
     FailedAttempt,
+    NewDeadLetter,
     PartitionProgress,
     ReportFailures,
     finished_attempts,
 )
-from microos.event._groups.delivery import DeadLetter
+from microos.event._groups.delivery import ConsumerCore
+from microos.event._groups.dispatcher import Dispatcher, shorten_error
+from microos.event._groups.log_consumer import LogConsumer
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._groups.subscriber import (
     COMMIT_INTERVAL,
     RETRY_DELAY,
     TIMEOUT,
-    Dispatcher,
     GroupConsumer,
-    shorten_error,
 )
 from microos.event._kafka.backpressure import Backpressure
 from microos.event._kafka.cluster import (
@@ -118,10 +119,11 @@ class _MembershipLostError(Exception):
 class KafkaConsumer(GroupConsumer):
     """Runs a durable handler on the events in Kafka."""
 
-    def __init__(self, log_consumer: GroupConsumer, cluster: KafkaCluster) -> None:
-        super().__init__(log_consumer._context, log_consumer.declared, log_consumer._subscriber)
+    def __init__(self, log_consumer: LogConsumer, cluster: KafkaCluster) -> None:
+        super().__init__(log_consumer._context, log_consumer.declared, log_consumer.subscriber)
         self.cluster = cluster
         self._log_consumer = log_consumer
+        self.fitness = log_consumer.fitness
         self._patterns = [each for each in self.declared.patterns if is_broker_topic(each)]
         self._errors: dict[int, FailedAttempt] = {}
         """The errors that await the next commit, by position."""
@@ -132,15 +134,15 @@ class KafkaConsumer(GroupConsumer):
     def stall(self) -> None:
         """Do nothing, because Kafka's events don't depend on this node's disk."""
 
+    def resume(self) -> None:
+        """Do nothing, because this consumer never stalls."""
+
     def _on_rejected(self, error: RejectedError) -> None:
         """Leave it to the log consumer, so that Kafka's state never holds up a deployment."""
         self.has_joined.set()
 
-    def _count_success(self) -> None:
-        self._log_consumer._count_success()
-
-    def _count_failure(self, key: int) -> None:
-        self._log_consumer._count_failure(key)
+    def on_dispatched(self, core: ConsumerCore) -> None:
+        self.progressed.unpark_all()
 
     def node_cores(self) -> list[PushedConsumerCore]:
         """Return the cores of all of this node's Kafka consumers, which share its memory."""
@@ -150,7 +152,7 @@ class KafkaConsumer(GroupConsumer):
     async def _open_session(self) -> NodeSession:
         await self._log_consumer.has_joined.wait()
         # The cluster decides who may use the group's name, and who is fit to consume.
-        while self._log_consumer.session is None or self._log_consumer.is_passed_over:
+        while self._log_consumer.session is None or self._log_consumer.is_passed_over():
             self.has_joined.set()  # The log consumer has joined, or is standing by.
             await self._clock.sleep(RETRY_DELAY)
         try:
@@ -167,7 +169,7 @@ class KafkaConsumer(GroupConsumer):
         ttl = (int(options["session.timeout.ms"]) - int(options["heartbeat.interval.ms"])) / 1000
         return NodeSession(SessionId(0), ttl, self._clock.now() + ttl, self._clock.now)
 
-    async def _consume(self, session: NodeSession) -> None:
+    async def _run_membership(self, session: NodeSession) -> None:
         """Run one membership in Kafka's group, until its lease or its polling thread ends."""
         declared = self.declared
         self._require_read()
@@ -177,7 +179,7 @@ class KafkaConsumer(GroupConsumer):
             raise UnavailableError("the consumer has left its group")
 
         self._transition("join")
-        if self._log_consumer.is_passed_over:
+        if self._log_consumer.is_passed_over():
             self._transition("leave")
         core = PushedConsumerCore(
             attempts=declared.attempts,
@@ -225,8 +227,8 @@ class KafkaConsumer(GroupConsumer):
             nursery.start_soon(self._send_failure_updates)
             nursery.start_soon(self._wake, core, session, dispatcher)
 
-            poller = _Poller(self.cluster, membership, self._subscriber.value_type)
-            poller.start(self.declared.group, self._subscriber.timeout)
+            poller = _Poller(self.cluster, membership, self.subscriber.value_type)
+            poller.start(self.declared.group, self.subscriber.timeout)
             await poller.has_exited.wait()
             session.end("revoked")  # This cancels the nursery, and with it the handlers.
         return poller
@@ -238,12 +240,12 @@ class KafkaConsumer(GroupConsumer):
         while not session.lost:
             has_changed = self._start_round()
             if has_changed:
-                if self._log_consumer.is_passed_over:
+                if self._log_consumer.is_passed_over():
                     self._transition("leave")
                 failures = self._context.state_machine.failures.get(self.declared.group)
                 if failures is not None:
-                    self._interventions = failures.interventions
-            dispatcher.dispatch(self._interventions if has_changed else None)
+                    self.interventions = failures.interventions
+            dispatcher.dispatch(self.interventions if has_changed else None)
             await self._wait_for_next_round(min(core.deadline, session.deadline))
 
     async def _discover(self, membership: _Membership) -> None:
@@ -260,7 +262,7 @@ class KafkaConsumer(GroupConsumer):
 
     # Failures.
 
-    def _record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
+    def record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
         self._errors[stored.position] = FailedAttempt(
             position=stored.position,
             partition=0,  # The state machine doesn't track Kafka's partitions.
@@ -308,15 +310,10 @@ class KafkaConsumer(GroupConsumer):
                             del self._unreported[position]
             await self._clock.sleep(COMMIT_INTERVAL)
 
-    async def _store_dead_letter(self, letter: DeadLetter) -> bool:
-        """Store a dead letter, and report it to the cluster before its offset can be committed."""
-        if not await super()._store_dead_letter(letter):
-            return False
-        position = letter.stored.position
-        letters = tuple(each for each in self._dead_letters if each.original == position)
-        self._dead_letters[:] = [each for each in self._dead_letters if each not in letters]
+    async def record_dead_letters(self, letters: tuple[NewDeadLetter, ...]) -> bool:
+        """Report a dead letter to the cluster before its event's offset is committed to Kafka."""
         while not await self._execute(ReportFailures(self.declared.group, (), (), letters)):
-            if self._must_leave:
+            if self.must_leave:
                 return False
         return True
 
@@ -396,13 +393,13 @@ class _Membership:
         self._renew_lease(now)
 
         self._push(batch)
-        must_leave = self._consumer._must_leave
+        must_leave = self._consumer.must_leave
         is_releasing = is_revoked or must_leave
         if is_releasing:
             for number in core.partitions:
                 core.revoke(number)
         # The batch may have events in a backoff that an operator has already cut short.
-        self._dispatcher.dispatch(self._consumer._interventions if batch else None)
+        self._dispatcher.dispatch(self._consumer.interventions if batch else None)
 
         topics = self.topics
         may_poll = await self._hold_poller(now, awaits_commit=is_releasing or starts_announced)
@@ -459,7 +456,7 @@ class _Membership:
         """Wait until a commit is urgent or, without `awaits_commit`, until there is room."""
         with self._clock.timeout_at(deadline):
             while self._core.partitions and not self._core.is_urgent:
-                await self._consumer._progressed.park()
+                await self._consumer.progressed.park()
                 if not awaits_commit and not self._is_full():
                     break
 
@@ -492,7 +489,7 @@ class _Membership:
         return self._session.ttl if self._consumer._leases.overdue.is_reached else 0.0
 
     async def report(self, problem: str) -> None:
-        self._consumer._report_failure("", problem)
+        self._consumer.log_failure("", problem)
 
     async def report_expired(self, partition: Partition, count: int) -> None:
         advice = f"add consumers or increase the retention of {partition[0]!r} in Kafka"

@@ -1,6 +1,6 @@
 """The durable event workload of the `cores` layer: a publisher and a consumer per process.
 
-The consumer follows the same steps as `event/_groups/subscriber.py`, but has no tasks and instead
+The consumer follows the same steps as `event/_groups/log_consumer.py`, but has no tasks and instead
 polls its partitions and the log every few milliseconds. It uses the session of the `Agent`.
 """
 

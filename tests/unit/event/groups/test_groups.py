@@ -59,7 +59,7 @@ class Member:
         sim.commit(self, JoinGroup(GROUP, 1, 0))
 
     def step(self) -> None:
-        """Do everything that is due, as `event/_groups/subscriber.py` does it."""
+        """Do everything that is due, as `event/_groups/log_consumer.py` does it."""
         sim, core, state_machine = self.sim, self.core, self.sim.state_machine
         if not self.is_alive:
             return
