@@ -200,7 +200,7 @@ class HttpSubscriptions:
     def _start(self, declared: DurableSubscription) -> tuple[WebhookPusher, list[GroupConsumer]]:
         service, _, _ = declared.name.rpartition(".")
         pusher = self._sender.pusher(service)
-        consumers = self._events.build_consumers(declared, pusher)
+        consumers = list(self._events.build_consumers(declared, pusher))
         for consumer in consumers:
             self._events.consumer_groups.start(consumer)
         self._running[declared] = pusher, consumers
