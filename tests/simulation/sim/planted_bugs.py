@@ -413,10 +413,11 @@ PLANTED_BUGS = (
     PlantedBug(
         name="renumbers-a-retried-batch",
         breaks="A command whose response was lost is applied a second time.",
-        module="microos._kernel.consensus.client.group",
-        text="            commit.is_sent = True\n",
+        module="microos._kernel.consensus.client.requests",
+        text="            commit.may_commit = True\n",
         replacement=(
-            "            commit.is_sent = True\n"
+            "            commit.may_commit = True\n"
+            "            from msgspec.structs import replace\n"
             "            batch.commands = [replace(c, sequence=c.sequence + 99) for c in "
             "batch.commands]\n"
         ),
@@ -426,8 +427,8 @@ PLANTED_BUGS = (
     PlantedBug(
         name="finishes-a-command-before-it-is-visible",
         breaks="A client doesn't see its own write.",
-        module="microos._kernel.consensus.client.group",
-        text="is_visible = self._visible_index >= response.index",
+        module="microos._kernel.consensus.client.requests",
+        text="is_visible = self._replica.visible_index >= response.index",
         replacement="is_visible = True",
         scenario="tests/unit/kernel/consensus/sessions/test_sender.py::"
         "test_a_client_reads_its_own_concurrent_writes",
@@ -435,9 +436,9 @@ PLANTED_BUGS = (
     PlantedBug(
         name="forgets-that-a-client-sent-a-batch",
         breaks="A client reports a command that may commit as never sent.",
-        module="microos._kernel.consensus.client.group",
-        text="        elif commit.is_sent:\n",
-        replacement="        elif False:\n",
+        module="microos._kernel.consensus.client.requests",
+        text="        if commit.may_commit:\n",
+        replacement="        if False:\n",
         scenario="tests/unit/kernel/consensus/sessions/test_sender.py::"
         "test_commands_that_may_have_committed_fail_as_uncertain_in_every_role",
     ),

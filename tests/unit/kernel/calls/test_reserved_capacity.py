@@ -38,7 +38,7 @@ def test_slow_calls_and_idle_streams_cost_a_client_neither_its_locks_nor_its_con
                 nursery.start_soon(listen, name)
             await cluster.sleep(3.0)
             group: Any = client._kernel.log.group
-            group._stream_scope.cancel()  # Force it to follow another member.
+            group.stream.scope.cancel()  # Force it to follow another member.
             await use_the_cluster(client)
 
             began = cluster.now

@@ -10,7 +10,8 @@ import pytest
 import trio
 
 import microos
-from microos._kernel.consensus.client import group as observer
+from microos._kernel.consensus.client import selector
+from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.feed import streamer
 from microos._kernel.consensus.feed.streamer import StateStreamer
 from microos._kernel.consensus.member import driver
@@ -39,7 +40,7 @@ async def client_of_a_follower(cluster: Cluster) -> tuple[microos.Node, int]:
 def test_a_busy_client_moves_to_the_leader_without_interruption(
     leader: str, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(observer, "BUSY_COMMANDS", 5)
+    monkeypatch.setattr(selector, "BUSY_COMMANDS", 5)
     if leader == "is full":
         monkeypatch.setattr(streamer, "LEADER_STREAMS", 0)
 
@@ -117,9 +118,9 @@ def test_a_consumers_progress_does_not_wake_every_client(monkeypatch: pytest.Mon
         await cluster[1].events.topic("order.placed", int).publish(0)
         await cluster.sleep(5.0)
         group = idle._kernel.log.group
-        assert isinstance(group, observer.ClientGroup)
-        receive = Mock(wraps=group._apply_entries)
-        monkeypatch.setattr(group, "_apply_entries", receive)
+        assert isinstance(group, ClientGroup)
+        receive = Mock(wraps=group._replica.apply)
+        monkeypatch.setattr(group._replica, "apply", receive)
 
         for order in range(20):
             await cluster[1].events.topic("order.placed", int).publish(order)
@@ -219,14 +220,14 @@ def test_uncontended_locks_reach_an_idle_client_in_batches(monkeypatch: pytest.M
         await lock_and_unlock(busy)
         await cluster.sleep(streamer.FEED_WAIT + 0.5)
         group, batches = idle._kernel.log.group, []
-        assert isinstance(group, observer.ClientGroup)
-        normal = group._apply_entries
+        assert isinstance(group, ClientGroup)
+        normal = group._replica.apply
 
         def counted(entries: Any) -> None:
             batches.append(len(entries))
             normal(entries)
 
-        monkeypatch.setattr(group, "_apply_entries", counted)
+        monkeypatch.setattr(group._replica, "apply", counted)
         started = trio.current_time()
 
         for _ in range(50):

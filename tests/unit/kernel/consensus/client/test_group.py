@@ -28,11 +28,11 @@ def create_group(sessions: MagicMock) -> ClientGroup:
 async def test_a_failed_freshness_check_ends_the_stream(autojump_clock: MockClock) -> None:
     group = create_group(MagicMock())
     group.source = NodeId("member")
-    group._checked_at = trio.current_time()
-    feed = MagicMock()
+    group.stream.checked_at = trio.current_time()
+    feed = group.stream.messages = MagicMock()
 
     with trio.move_on_after(10.0):
-        await group._keep_checking_freshness(group.source, feed)
+        await group._keep_checking_freshness(group.stream)
 
     feed.end.assert_called_once()
 
@@ -41,6 +41,6 @@ def test_the_sessions_end_as_soon_as_the_history_is_known_to_be_replaced() -> No
     sessions = MagicMock()
     group = create_group(sessions)
 
-    group._abandon_history(FeedHistoryReplaced(b"another cluster", 1, Index(1)))
+    group._abandon_timeline(FeedHistoryReplaced(b"another cluster", 1, Index(1)))
 
     sessions.end.assert_called_once()
