@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
-import trio
-
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.concurrency.task_pool import JobRunner
+from microos._base.ordered_set import OrderedSet
 from microos._base.overload.shedding import Admission, LoadShedder
 from microos._kernel.calls.call_streams import CallStreams
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
@@ -73,12 +73,12 @@ class HandlerSupervisor:
         self._priority = CallPriority()
         self.count_shed: Callable[[str], None] = lambda endpoint: None
         """Adds a call that has been shed to the metrics."""
-        self.undrained: dict[str, None] = {}
+        self.undrained: OrderedSet[str] = OrderedSet()
         """The endpoints that continue to be served during shutdown."""
         self.scopes: dict[Cancellable, bool] = {}
         """The cancel scope of each running handler, and whether shutdown waits for it."""
         self.draining = False
-        self.progressed = trio.Event()
+        self.progressed = ResettableEvent()
         """Set to prompt `CallDriver.drain` to recheck whether draining is complete."""
         self.rejected_count = 0
 
