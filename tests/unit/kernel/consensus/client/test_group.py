@@ -28,11 +28,11 @@ def create_group(sessions: MagicMock) -> ClientGroup:
 async def test_a_failed_freshness_check_ends_the_stream(autojump_clock: MockClock) -> None:
     group = create_group(MagicMock())
     group.source = NodeId("member")
-    group._checked_at = trio.current_time()
-    feed = MagicMock()
+    group.stream.checked_at = trio.current_time()
+    feed = group.stream.messages = MagicMock()
 
     with trio.move_on_after(10.0):
-        await group._keep_checking_freshness(group.source, feed)
+        await group._keep_checking_freshness(group.stream)
 
     feed.end.assert_called_once()
 
