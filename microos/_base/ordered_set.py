@@ -3,6 +3,8 @@
 A built-in `set` iterates in the order of its members' hashes, which depend on memory addresses and
 on `PYTHONHASHSEED`. A node that looped over one would act differently each time that a simulation
 is replayed, and replicas that apply the same log could disagree.
+
+Threads: any, to the same extent as a `dict`.
 """
 
 from __future__ import annotations

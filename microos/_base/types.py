@@ -8,6 +8,8 @@ in a signed 64-bit column.
 
     bit  63 | 62 ........ 38 | 37 ................. 0
           0 | cluster epoch  | index in the Raft log
+
+Threads: any.
 """
 
 import ipaddress

@@ -13,6 +13,8 @@ A request body is either an array of positional arguments or a `SentArguments`. 
 knows its own signature, so keyword arguments travel by name and omitted ones aren't sent at all. A
 caller that has a signature also sends its parameter names, which lets a different version of the
 service notice that a positional parameter has moved.
+
+Threads: any. Nothing changes once an endpoint has been declared.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ The short form declares only the result type, so type checkers accept any argume
     tail = microos.remote("logs.tail", yields=Line)
 
     async for line in node.call(tail, "orders"): ...
+
+Threads: any. Nothing changes once an endpoint has been declared.
 """
 
 from __future__ import annotations

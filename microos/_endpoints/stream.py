@@ -8,6 +8,8 @@
 A streaming call lasts until all its streams have ended (`_kernel/calls/streams.py`). A
 server-streaming call runs in a background task, because the caller's own task is busy reading the
 items. Streams run in the application's event loop or, for threads, in the node's.
+
+Threads: one at a time, in the event loop that runs the call.
 """
 
 from __future__ import annotations
@@ -119,6 +121,7 @@ class Stream(ClosableIterator[T]):
         self._task = results.scheduler.spawn(run, partial(results.end, _node_stopped_error()))
 
     def __del__(self) -> None:
+        """Threads: any."""
         # A forked child inherits the stream, but the call belongs to its parent.
         if self._task is not None and not self._is_closed and self._process == forks.process:
             self._task.cancel_soon()
@@ -150,6 +153,7 @@ class BlockingItems:
         post = self._threads.post
 
         def send() -> None:
+            """Threads: any."""
             for item in self._items:
                 if not sender.offer(encode(item), post):
                     wait_for_room()
@@ -290,6 +294,7 @@ class _Upload:
                 await iterator.aclose()
 
     def _encode_item(self, item: Any) -> bytes:
+        """Threads: any."""
         try:
             encoded = self._encode(item)
             self.sender.check_size(encoded)

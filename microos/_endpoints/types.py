@@ -9,6 +9,8 @@
 
 Every parameter and the return value must be annotated with a type that `microos._base.values`
 supports.
+
+Threads: any. Nothing changes once an endpoint has been declared.
 """
 
 from __future__ import annotations

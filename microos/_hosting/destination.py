@@ -13,6 +13,8 @@ A process that names a cluster joins it or fails. It never moves on to a later r
 find a private cluster or another project's. The command line (`_cli/target.py`) reads the same
 settings in a different order: it addresses one node rather than a cluster, so `node` comes first,
 and `data_dir` precedes the seeds because the socket there needs no secret.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Starts the calls that an application makes through its node."""
+"""Starts the calls that an application makes through its node.
+
+Threads: any. A `CallStarter` never changes, and the rest belongs to one call.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ class CallStarter:
         options: CallOptions,
         assumed_options: tuple[str, ...],
     ) -> Any:
-        """Return the coroutine or the `Stream` for a call. This runs in the caller's thread.
+        """Return the coroutine or the `Stream` for a call.
 
         Args:
             keywords: The keyword arguments for the handler, without the call's options.

@@ -43,6 +43,7 @@ class AccountAuthority(TokenAuthority):
         self._peers = peers
 
     def cached_identity(self, token: str) -> Identity | None:
+        """Threads: any."""
         provider = self._issuer.provider
         if provider is not None:
             identity = provider.cached_identity(token)

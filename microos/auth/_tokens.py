@@ -314,7 +314,10 @@ class TokenCodec:
         return token
 
     def cached_identity(self, token: str) -> Identity | None:
-        """Return a token's cached identity, if it is still valid. This takes about 0.3 µs."""
+        """Return a token's cached identity, if it is still valid. This takes about 0.3 µs.
+
+        Threads: any.
+        """
         identity = self._identities.get(token)
         if identity is not None and identity.expires + LEEWAY > self._wall():
             return identity

@@ -1,4 +1,7 @@
-"""The instances of a service, and the changes between two lists of them."""
+"""The instances of a service, and the changes between two lists of them.
+
+Threads: any.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal

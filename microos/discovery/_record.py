@@ -1,4 +1,7 @@
-"""The gossiped record in which a node announces its services. Updates replace the whole record."""
+"""The gossiped record in which a node announces its services. Updates replace the whole record.
+
+Threads: any.
+"""
 
 from typing import Annotated
 

@@ -1,4 +1,7 @@
-"""The application-facing and stored representations of a durable event."""
+"""The application-facing and stored representations of a durable event.
+
+Threads: any.
+"""
 
 from functools import lru_cache
 from typing import Annotated, Any, Generic, TypeVar

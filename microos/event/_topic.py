@@ -12,6 +12,8 @@ letter topics only if it ends with `.dlq`. It never matches an internal topic.
 Access to a dead letter topic also requires the same access to its source topic, because it contains
 that topic's events and `Events.retry` republishes them there. Rules don't apply to platform topics,
 so admin operations and webhooks need a scope to read them.
+
+Threads: any.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,4 +1,7 @@
-"""The public handle for one topic, as returned by `Events.topic`."""
+"""The public handle for one topic, as returned by `Events.topic`.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Validates new events, stores each in the backend for its topic, and notifies subscribers."""
+"""Validates new events, stores each in the backend for its topic, and notifies subscribers.
+
+Threads: any. Events are published from their caller's thread, and a writer's attributes never
+change.
+"""
 
 from __future__ import annotations
 

@@ -281,7 +281,7 @@ class Gossip:
 
     @property
     def live_count(self) -> int:
-        """The number of alive and suspect members, including this node."""
+        """The number of alive and suspect members, including this node. Threads: any."""
         return self._state.table.size
 
     @property
@@ -457,7 +457,7 @@ class Gossip:
         return {entry.node_id: entry.heard_at for entry in self._state.other_entries()}
 
     def round_trip(self, node_id: NodeId) -> float | None:
-        """Return the seconds that a quick probe of a member takes, if known. Thread-safe."""
+        """Return the seconds that a quick probe of a member takes, if known. Threads: any."""
         entry = self._state.table.entries.get(node_id)
         round_trips = None if entry is None else self._prober.round_trips.get(entry.boot)
         return None if round_trips is None else round_trips.recent_min

@@ -296,7 +296,7 @@ class GossipTable:
 
     @property
     def size(self) -> int:
-        """Number of alive and suspect members, including this node."""
+        """Number of alive and suspect members, including this node. Threads: any."""
         return len(self.ring) + len(self.leaves)
 
     def add(self, entry: MemberEntry) -> None:

@@ -1,4 +1,7 @@
-"""Validates the names, keys, versions and TTLs that an application passes to a bucket."""
+"""Validates the names, keys, versions and TTLs that an application passes to a bucket.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

@@ -14,6 +14,8 @@ Writes with `if_absent` or `if_version` are linearizable across all nodes.
 `Bucket` validates arguments and encodes and decodes values. Subclasses implement the storage of
 entries (`ring/entry.py`): `RingBucket` stores them in the cluster's memory, `DurableBucket` in the
 Raft log, and `EngineBucket` on an external server such as Redis.
+
+Threads: any. Operations start in their caller's thread, and a bucket's attributes never change.
 """
 
 from __future__ import annotations

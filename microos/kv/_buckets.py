@@ -1,4 +1,7 @@
-"""Opens and lists buckets, which live in the ring, in the Raft log or on an external engine."""
+"""Opens and lists buckets, which live in the ring, in the Raft log or on an external engine.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 
@@ -51,13 +54,13 @@ class Buckets:
         self._near_cache = near_cache
 
     def is_external(self, name: str) -> bool:
-        """Return whether the settings put a bucket on an external engine. Thread-safe."""
+        """Return whether the settings put a bucket on an external engine. Threads: any."""
         return self._engines is not None and self._engines.is_external(name)
 
     def open(
         self, options: BucketOptions, durable: bool, evict: bool, near_cache: bool
     ) -> Bucket[Any]:
-        """Return one of the application's buckets, wherever the settings put it. Thread-safe."""
+        """Return one of the application's buckets, wherever the settings put it. Threads: any."""
         if self._engines is not None and self._engines.is_external(options.name):
             return self._engines.bucket(options, self.durable, durable, evict, near_cache)
         return self._embedded_bucket(options, durable, evict, near_cache)
@@ -65,6 +68,7 @@ class Buckets:
     def _embedded_bucket(
         self, options: BucketOptions, durable: bool, evict: bool = False, near_cache: bool = False
     ) -> Bucket[Any]:
+        """Threads: any."""
         if durable:
             return DurableBucket(options, self._kernel, self.driver, self.durable)
         kind = NearCachedBucket if near_cache else RingBucket
@@ -73,6 +77,7 @@ class Buckets:
     def _ring_bucket(
         self, kind: type[RingBucket[Any]], options: BucketOptions, *, evict: bool
     ) -> Bucket[Any]:
+        """Threads: any."""
         return kind(
             options,
             self.driver,
@@ -83,7 +88,7 @@ class Buckets:
         )
 
     def internal(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
-        """Return one of the platform's own buckets, which applications can't open. Thread-safe."""
+        """Return one of the platform's own buckets, which applications can't open. Threads: any."""
         options = BucketOptions(name, type, ttl, "quorum", self.timeout)
         return self._ring_bucket(InternalBucket, options, evict=False)
 

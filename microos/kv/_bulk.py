@@ -2,6 +2,8 @@
 
 Such an operation is not a transaction. It is split into batches, each key has an outcome of its
 own, and the failures are reported together at the end.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Async iterators over a bucket's keys and over the changes to one key."""
+"""Async iterators over a bucket's keys and over the changes to one key.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +95,10 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
                 self._error = self._error or error
 
     def _take_unexpired(self) -> tuple[K, Any] | None:
-        """Pop the next buffered item, or return None if the caller has to ask the node instead."""
+        """Pop the next buffered item, or return None if the caller has to ask the node instead.
+
+        Threads: any.
+        """
         # A cancelled read may hold the next item, which popping the buffer would skip.
         if self._is_closed or self._has_unfinished_read or not self._items:
             return None
@@ -102,6 +108,7 @@ class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
         return self._items.popleft()
 
     async def _read_in_node(self) -> tuple[K, Any]:
+        """Threads: any."""
         self._has_unfinished_read = True
         item: tuple[K, Any] = await in_node(self._next())
         self._has_unfinished_read = False
@@ -198,7 +205,7 @@ class BucketScanner:
         return [self._decode_key(key) for key in keys]
 
     def has_expired(self, scanned: _ScannedEntry) -> bool:
-        """Return whether an entry's TTL has passed since its page was read. Thread-safe."""
+        """Return whether an entry's TTL has passed since its page was read. Threads: any."""
         ttl_ms = expiry_of(scanned.entry)
         return ttl_ms > 0 and self._now() >= scanned.read_at + ttl_ms / 1000.0
 

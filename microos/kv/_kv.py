@@ -1,4 +1,7 @@
-"""The `node.kv` handle: buckets, ring administration and store statistics."""
+"""The `node.kv` handle: buckets, ring administration and store statistics.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 
@@ -183,6 +186,7 @@ class Kv(Handle):
         return open_bucket(name, type, ttl, consistency, evict, durable, near_cache)
 
     def _open_for_reuse(self, *arguments: Any) -> Bucket[Any]:
+        """Threads: any."""
         return reusable(self._open(*arguments))
 
     def _open(
@@ -195,7 +199,10 @@ class Kv(Handle):
         durable: bool,
         near_cache: bool,
     ) -> Bucket[Any]:
-        """Check that the arguments of `bucket` can be combined, and create a new handle."""
+        """Check that the arguments of `bucket` can be combined, and create a new handle.
+
+        Threads: any.
+        """
         if durable and evict:
             raise ValueError(
                 f"bucket {name!r}: durable=True cannot be combined with evict=True because "
@@ -265,7 +272,7 @@ class Kv(Handle):
         return self._losses.last
 
     def _cache(self, name: str, ttl: float, timeout: float, near_cache: bool) -> ResultCache:
-        """Return the result cache for a `microos.cached` function. Thread-safe."""
+        """Return the result cache for a `microos.cached` function. Threads: any."""
         values = self.bucket(name, bytes, evict=True, near_cache=near_cache)
         # A claim must not be evicted from the ring. An engine decides for itself what to evict.
         claims: Any = self.bucket(name, bytes, evict=self._buckets.is_external(name))

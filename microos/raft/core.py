@@ -424,7 +424,10 @@ class Raft:
 
     @property
     def election_timeout(self) -> float:
-        """The effective election timeout in seconds, including any extension for slow disks."""
+        """The effective election timeout in seconds, including any extension for slow disks.
+
+        Threads: any.
+        """
         return self._settings.election_timeout_max
 
     def has_active_leader(self, now: float) -> bool:

@@ -211,7 +211,10 @@ class TypedStateMachine(ABC, Generic[C, R, S]):
 
     @classmethod
     def unwrap(cls, data: bytes) -> R:
-        """Decode a command's result, raising the corresponding exception if it was rejected."""
+        """Decode a command's result, raising the corresponding exception if it was rejected.
+
+        Threads: any.
+        """
         result = cls._decode_result(data)
         if isinstance(result, CommandRejected):
             raise result.to_error()

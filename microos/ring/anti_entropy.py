@@ -26,6 +26,8 @@ The age at which tombstones are purged depends on memory pressure:
   increases.
 
 Correctness doesn't depend on either duration.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

@@ -25,6 +25,8 @@ which carries the new value and reuses the read's ballot. Between the two reques
 key's queue is reserved so that no other conditional write can intervene.
 
 Source: Rystsov, "CASPaxos: Replicated State Machines without logs" (arXiv:1802.07000).
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

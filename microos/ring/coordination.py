@@ -16,6 +16,8 @@ Invariants:
   receives or how late they arrive.
 
 Source: Birrell and Nelson, "Implementing Remote Procedure Calls" (TOCS 1984), §3.2.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

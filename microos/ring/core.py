@@ -8,6 +8,8 @@
 Requests to the local replica are handled by a direct method call. The first live owner of a key
 acts as the coordinator for the key's conditional writes and executes them one at a time. If nodes
 disagree about which owner is the coordinator, Paxos ballots still guarantee correctness.
+
+Threads: one at a time. The node's thread has one core, and so does each data path.
 """
 
 from __future__ import annotations

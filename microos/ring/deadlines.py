@@ -14,6 +14,8 @@ heap entry per call. In exchange, a deadline may be reported up to one tick late
 
 Source: Varghese and Lauck, "Hashed and Hierarchical Timing Wheels" (SOSP 1987), scheme 6, with a
 heap in place of the wheel so that no periodic tick is needed.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The ring's diagnostic events, consumed by logging, metrics, the console and tests."""
+"""The ring's diagnostic events, consumed by logging, metrics, the console and tests.
+
+Threads: any.
+"""
 
 import msgspec
 

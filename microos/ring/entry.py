@@ -26,6 +26,8 @@ An owner may evict *evictable* values when it is low on memory (`store.py`).
 
 Each entry is stored as a single `bytes` object, because a tuple or an object with `__slots__` would
 add about 100 bytes of overhead per entry.
+
+Threads: any.
 """
 
 from __future__ import annotations

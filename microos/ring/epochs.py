@@ -41,6 +41,8 @@ are none), and restorer.
 
 Source: the stages of topology changes in ScyllaDB (docs/dev/topology-over-raft.md in its
 repository); Aguilera et al., "Dynamic Atomic Storage Without Consensus" (2011).
+
+Threads: any.
 """
 
 from collections.abc import Container, Iterable, Mapping

@@ -23,6 +23,8 @@ operation is restarted on the slow path as a `GetOperation` or `PutOperation`.
 
 Source: the digest reads in Lakshman and Malik, "Cassandra: a decentralized structured storage
 system" (LADIS 2009).
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ so that no subsequent read can return an older entry.
 
 Source: the second phase of Attiya, Bar-Noy, Dolev, "Sharing Memory Robustly" (JACM 1995);
 Cassandra's blocking read repair.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

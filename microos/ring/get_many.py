@@ -6,6 +6,8 @@
 The caller rereads undecided keys individually. This module is the counterpart of `fast_path.py` for
 keys that are requested together. Its per-key cost is about a third of the fast path's, because it
 doesn't allocate a state object for each key.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

@@ -16,6 +16,8 @@ Invariants:
 
 Source: Gottlieb et al., "The NYU Ultracomputer" (IEEE Transactions on Computers, 1983), which
 combines fetch-and-add requests in the same way.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from collections.abc import Callable, Iterator

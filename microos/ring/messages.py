@@ -42,6 +42,8 @@ Requests can be retried safely, with three restrictions: a `CoordinateRequest` m
 the same coordinator, watch and poll requests must be retried on a new stream, and a guessed write
 must not be retried. Each response contains all the information that the requester needs to decide
 whether the response counts toward a quorum.
+
+Threads: any.
 """
 
 from collections.abc import Callable, Iterable

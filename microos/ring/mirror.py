@@ -5,6 +5,8 @@
     `HEADER`                 a `MirrorHeader`, which is only there once the copy is complete
 
 `kv/_memory/mirror.py` keeps it up to date.
+
+Threads: any.
 """
 
 from collections.abc import Iterator, Mapping

@@ -10,6 +10,8 @@ R and W are the read and write quorum sizes.
 If an owner reports that the slot's ownership has changed, the operation waits for the newer ring
 and then restarts. Requests are idempotent, so a request without a response is retried for as long
 as the owner is up.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

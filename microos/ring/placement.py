@@ -29,6 +29,8 @@ it has them, region name and host.
 
 Source: Thaler, Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998); Mirrokni,
 Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
+
+Threads: any.
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ class _CachedTable(NamedTuple):
 
 
 class PlacementCache:
-    """Caches member scores, which never change, between placement computations.
+    """Caches member scores, which never change, between placement computations. Threads: node only.
 
     The most recent placement table is also cached, because it can be reused when a member restarts.
     """

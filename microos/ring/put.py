@@ -12,6 +12,8 @@ overwritten the value, in which case resending the write with a higher version w
 
 Source: Lynch and Shvartsman, "Robust Emulation of Shared Memory" (FTCS 1997), with one clock per
 owner instead of one version per key.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

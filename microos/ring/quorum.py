@@ -12,6 +12,8 @@ Any two quorums of a replica set intersect. Every quorum also intersects every g
 
 Source: Gifford, "Weighted Voting for Replicated Data" (SOSP 1979). For joint quorums, see §4.3 of
 Ongaro's dissertation.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

@@ -25,6 +25,8 @@ If a key is absent, an owner rejects any value whose version is at or below the 
 even if the key has an older tombstone, which may itself have arrived after the purge. Entries
 pulled from an in-sync replica are exempt from this check, because a tombstone is never purged until
 every owner has stored it.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations
@@ -214,7 +216,7 @@ class Replica:
     # Reads in this process.
 
     def peek(self, slot: int, name: bytes, revision: int, now: float) -> bytes | Abstention | None:
-        """Return this replica's vote in a read: the entry, None or `ABSTAINS`. Thread-safe.
+        """Return this replica's vote in a read: the entry, None or `ABSTAINS`. Threads: any.
 
         Args:
             revision: The reader's ring revision.

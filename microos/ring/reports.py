@@ -1,4 +1,7 @@
-"""What nodes report about themselves to the planner (`planner.py`), which only a leader runs."""
+"""What nodes report about themselves to the planner (`planner.py`), which only a leader runs.
+
+Threads: any.
+"""
 
 from typing import Literal
 

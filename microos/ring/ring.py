@@ -14,6 +14,8 @@ in both the current and the next replica set (`quorum.py`).
 
 `Ring` is immutable and is replaced on every change. The underlying replicated state and the
 commands that modify that state are defined in `epochs.py`.
+
+Threads: any. A snapshot never changes.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

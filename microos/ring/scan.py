@@ -10,6 +10,8 @@ even if the ring has changed in the meantime.
 
 A key may be deleted after it has been listed. The caller detects such deletions when it reads the
 values.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

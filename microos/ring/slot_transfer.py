@@ -5,6 +5,8 @@
 
 Concurrent writes are safe: either the writer learns that the slot's ownership has changed and
 retries using the new ring, or a later digest comparison detects and repairs the inconsistency.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ Invariants:
 - An owner decides alone only while its ring has no other current or next owner for the slot.
 - A guess is replaced only if it has certainly not been stored.
 - A guess is acknowledged only after a quorum has been seen without a higher version of the key.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

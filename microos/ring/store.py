@@ -16,6 +16,8 @@ value is replaced with a tombstone, so that readers never see an older value for
 A slot's digest is computed by hashing each entry's name and version, and XORing these hashes with a
 hash of the watermark. Identical replicas therefore have identical digests. Updating the digest
 takes about 0.3 µs per write.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations
@@ -135,7 +137,10 @@ class EntryStore:
     # Reading.
 
     def get(self, slot: int, name: bytes, now: int) -> bytes | None:
-        """Return the entry, its tombstone if it has expired by `now` (in ms), or None."""
+        """Return the entry, its tombstone if it has expired by `now` (in ms), or None.
+
+        Threads: any.
+        """
         entries = self._slots.get(slot)
         entry = None if entries is None else entries.get(name)
         if entry is None or entry[VERSION_SIZE:FLAGS_OFFSET] == NO_EXPIRY:
@@ -150,7 +155,7 @@ class EntryStore:
         return entry
 
     def peek(self, slot: int, name: bytes, now: int) -> bytes | None:
-        """Like `use`, but thread-safe, because it leaves the LRU list to `apply_peeks`."""
+        """Like `use`, but it leaves the LRU list to `apply_peeks`. Threads: any."""
         entry = self.get(slot, name, now)
         if name in self._evictable:
             self._peeked.add(name)

@@ -32,6 +32,8 @@ Invariants:
   never adjusted.
 - The deduction never exceeds the delay measured against the sender's own clock, so it can't be
   inflated by a third node's clock.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

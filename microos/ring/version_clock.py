@@ -11,6 +11,8 @@ write always receives a higher version than any write that was acknowledged befo
 
 Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The timestamp format is defined in
 `_base/timing/hlc.py`.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations
@@ -61,7 +63,10 @@ class VersionClock:
         return self._last
 
     def peek(self, now: float) -> int:
-        """Return the timestamp for outgoing messages, which is at least the last one generated."""
+        """Return the timestamp for outgoing messages, which is at least the last one generated.
+
+        Threads: any.
+        """
         physical = int((now + self._offset) * 1000.0) << COUNTER_BITS
         return max(self._last, physical)
 

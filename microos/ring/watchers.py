@@ -6,6 +6,8 @@ A stream reports a key's entry header when the key is added to the stream, and a
 entry changes. Changes between two polls are coalesced, so a stream holds at most one pending change
 per key. A stream expires if the watching node stops polling. The client side is implemented in
 `kv/_memory/watches.py`.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Paxos would be safe without them, but concurrent operations on one key would keep preempting each
 other's ballots (`conditional_write.py`). Only the operation at the front of a queue is running.
+
+Threads: one at a time, like the `StoreCore` that runs it.
 """
 
 from __future__ import annotations

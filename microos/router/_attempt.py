@@ -7,6 +7,9 @@ were implemented as ordinary middleware, it wouldn't see timeouts imposed by out
 Whether an instance responds is a matter for the balancer and the circuit breaker. Whether it
 works is only known once the result has been decoded. `RoutedAttempt.record_outcome` then gives
 that one outcome to the metrics, to outlier detection and to canary analysis.
+
+Threads: any. An attempt belongs to one call, whose result may be decoded in another thread. What it
+reports to is guarded by `shared_state.lock`.
 """
 
 from __future__ import annotations

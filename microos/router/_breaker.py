@@ -27,6 +27,9 @@ Among n instances whose circuits are (c)losed, (o)pen or (h)alf-open, the candid
 Source: Nygard, "Release It!" (2007), circuit breaker; Envoy, outlier detection (growing ejection
 time, maximum ejection percentage, panic mode); Finagle, `FailureAccrualFactory` (probation,
 jitter).
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
 """
 
 import math

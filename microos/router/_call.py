@@ -13,6 +13,8 @@ respond. No attempt or backoff extends past the deadline, and middleware is canc
 the deadline by `MIDDLEWARE_GRACE` seconds.
 
 A call has no retry state until an attempt fails or becomes overdue (`_encoded_call.py`).
+
+Threads: one at a time, whichever runs the dispatcher's data path.
 """
 
 from __future__ import annotations
@@ -85,7 +87,10 @@ class DispatchContext(msgspec.Struct, frozen=True):
 
 
 class _DurationsFor(msgspec.Struct, frozen=True):
-    """Lets the call history show another cluster as a call's source, instead of this process."""
+    """Lets the call history show another cluster as a call's source, instead of this process.
+
+    Threads: any.
+    """
 
     account: str
     durations: SpanDurations
@@ -95,7 +100,10 @@ class _DurationsFor(msgspec.Struct, frozen=True):
 
 
 class UndecodedResult(msgspec.Struct):
-    """A response whose outcome isn't known yet, because its body may not fit the declared type."""
+    """A response whose outcome isn't known yet, because its body may not fit the declared type.
+
+    Threads: any.
+    """
 
     encoded: EncodedCall
     attempt: RoutedAttempt

@@ -9,6 +9,8 @@ block's duration is used as the service time.
 
 Applications in other threads use a `SelectedInstance` directly rather than through a proxy, so it
 records the outcome while holding `shared_state.lock`.
+
+Threads: any.
 """
 
 from __future__ import annotations

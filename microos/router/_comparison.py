@@ -11,6 +11,9 @@ any key that also fails on its peers, therefore count as one failure each.
 
 Source: Page, "Continuous inspection schemes" (Biometrika 1954), for restarting a test whenever the
 evidence has faded; Fisher's exact test, which stays valid for a handful of calls.
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
 """
 
 from math import exp, lgamma

@@ -1,4 +1,7 @@
-"""A call on its way from the innermost middleware to an instance."""
+"""A call on its way from the innermost middleware to an instance.
+
+Threads: one at a time, whichever runs the call's data path.
+"""
 
 from __future__ import annotations
 

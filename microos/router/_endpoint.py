@@ -1,4 +1,8 @@
-"""Chooses the instance for each attempt to call an endpoint, or explains why there is none."""
+"""Chooses the instance for each attempt to call an endpoint, or explains why there is none.
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
+"""
 
 from __future__ import annotations
 

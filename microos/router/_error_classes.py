@@ -14,6 +14,8 @@ forwarding it loses nothing.
 
 `capture` and `restore` run application code, such as validators, so they must be called in the
 application's thread.
+
+Threads: any.
 """
 
 from __future__ import annotations

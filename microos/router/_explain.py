@@ -1,4 +1,7 @@
-"""Explains how the router ranks an endpoint's instances."""
+"""Explains how the router ranks an endpoint's instances.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

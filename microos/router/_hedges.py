@@ -15,6 +15,8 @@ isn't cancelled, because the instance may merely be busy and could still deliver
 response.
 
 Source: Dean and Barroso, "The Tail at Scale" (CACM 2013), hedged requests.
+
+Threads: one at a time, whichever runs the call's data path.
 """
 
 from __future__ import annotations

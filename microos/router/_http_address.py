@@ -4,6 +4,8 @@
 
 The HTTP client only ever sees the left side. To the client, a service is therefore one origin, and
 its own rules decide which redirects keep their credentials and cookies.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ the outcome (`router/_choice.py`). If the `SERVICE.*` policy permits, a failed r
 another instance, provided that it was never sent, or that it is idempotent and can be sent again.
 
 Source: RFC 9110, section 9.2.2, for the idempotent methods.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ of ours. When a restart sent a few of a customer's items there, they were missin
 
 Failover is the operator's word that a service is stateless. Even then, it only applies to calls
 that mean the same everywhere (`_call.py`).
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -23,6 +23,8 @@ received.
 A middleware function runs at all three stages unless it is restricted with a decorator such as
 `@middleware("attempt")`. If no middleware is configured, `compose` returns the innermost function
 unwrapped, so there is no overhead.
+
+Threads: any. An `OutgoingCall` moves along with its call, so only one thread uses it at any moment.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

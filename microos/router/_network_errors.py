@@ -3,6 +3,8 @@
 Most don't: a header may be invalid, the connection pool full, or the application's own code at
 fault. A site's visitors can often provoke these, so only a known network error counts. Clients
 have no common base class for those, and importing them all would be slow, so this goes by name.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -19,6 +19,9 @@ call: if there is no other instance, the ejected one is used.
 
 Source: Envoy, outlier detection; Beyer et al., "Site Reliability Engineering" (2016), ch. 20, for
 how least-loaded balancing "sinkholes" traffic.
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ A rejection proves neither, so it counts as neither a success nor a failure. It 
 calls elsewhere for a moment, provided that another instance has room.
 
 Source: Beyer et al., "Site Reliability Engineering" (2016), ch. 21, "Handling Overload".
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
 """
 
 from math import inf

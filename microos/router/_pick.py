@@ -35,6 +35,9 @@ Source: Suresh et al., "C3" (NSDI 2015), for the queue exponent; Wydrowski et al
 you should balance: Introducing Prequal" (NSDI 2024), for load reports; Ousterhout et al., "Sparrow"
 (SOSP 2013) and Mitzenmacher, "The power of two choices" (2001), for the drawbacks of ranking by
 stale load information.
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
 """
 
 from __future__ import annotations

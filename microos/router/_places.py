@@ -11,6 +11,9 @@ A place is therefore *broken* after a streak of failures that its usual failure 
 five if failures are rare, and over twenty if half of the requests are bad anyway. It then gets one
 trial call at a time, and a single success restores it. If the input was to blame after all, calls
 have left for about a second, or every place is broken, and home gets the calls as the nearest one.
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
 """
 
 from collections.abc import Collection

@@ -3,6 +3,8 @@
     node.router.apply("payments.*", Policy(retry=Retry(attempts=2)))
 
 The constructors validate every value, so an invalid policy can't exist.
+
+Threads: any.
 """
 
 from collections.abc import Callable

@@ -12,6 +12,8 @@ The reporting nodes keep trying the instance, as they do with any suspect instan
 and withdraw their reports once a call succeeds. The remaining nodes neither try nor report the
 instance, so the cost doesn't grow with the cluster size. Gossip traffic is generated only when a
 report changes.
+
+Threads: node only.
 """
 
 from __future__ import annotations

@@ -32,6 +32,8 @@ its attempts can have started a handler. Otherwise the call raises an earlier at
 
 Source: Brooker, "Exponential Backoff And Jitter" (AWS, 2015), full jitter; Beyer et al., "Site
 Reliability Engineering" (2016), ch. 22, retries.
+
+Threads: one at a time, whichever runs the call's data path.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ they liked. When a canary looks broken, `RoutedEndpoint.select` assigns those at
 
 Overload is no evidence either. Slow calls with the canary's keys fill its queue, and it then sheds
 other people's calls too, however they were assigned.
+
+Threads: node only.
 """
 
 from __future__ import annotations

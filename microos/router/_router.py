@@ -7,6 +7,8 @@ decisions don't depend on any other node.
 Policies apply to endpoint patterns, and the most specific pattern wins:
 
     payments.charge  >  payments.*  >  *
+
+Threads: node only.
 """
 
 from __future__ import annotations

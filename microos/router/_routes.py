@@ -9,6 +9,8 @@ call.
 
 A failing canary is rolled back automatically. While a split exists, the Raft leader polls all nodes
 every second for the outcomes of their calls, and `router/_rollback.py` judges them.
+
+Threads: node only.
 """
 
 from __future__ import annotations

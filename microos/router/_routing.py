@@ -1,6 +1,9 @@
 """A node's routing state, and the entry point for its outgoing calls.
 
 Applications configure and inspect it through `node.router` (`router/_router.py`).
+
+Threads: node only. Data paths look up endpoints without a lock, and change them under
+`shared_state.lock`.
 """
 
 from __future__ import annotations
@@ -193,6 +196,8 @@ class Routing:
         """Like `call`, but on the data path of an `in_caller` coroutine, and without streams.
 
         In a task or an event handler, the call waits and is repeated for as long as it is shed.
+
+        Threads: any.
         """
         run = self._kernel.paths.run
         needs_loop = self.has_middleware  # Middleware may use tasks or timeouts.
@@ -223,7 +228,10 @@ class Routing:
         )
 
     def call_on(self, path: DataPath | None, *call: Any) -> Coroutine[Any, Any, Any]:
-        """Like `call`, but for `DataPaths.run`, and with all arguments passed by position."""
+        """Like `call`, but for `DataPaths.run`, and with all arguments passed by position.
+
+        Threads: any.
+        """
         if path is None:
             return self._node_dispatcher.call(*call)
         dispatcher: CallDispatcher | None = path.parts.get(self)
@@ -260,7 +268,7 @@ class Routing:
     def begin_call(
         self, endpoint: RoutedEndpoint, parent: RemoteParent | None = None
     ) -> RecordedSpan:
-        """Count a call that doesn't use RPC, and return its span. Any thread may call this."""
+        """Count a call that doesn't use RPC, and return its span. Threads: any."""
         endpoint.calls += 1
         shared = self._shared
         if parent is None:
@@ -323,7 +331,7 @@ class Routing:
             ]
 
     def import_rule(self, service: str) -> ImportRule:
-        """Return where a service's calls may go. Any thread may call this."""
+        """Return where a service's calls may go. Threads: any."""
         return self._import_rules.get(service, NOT_IMPORTED)
 
     def set_import_rules(self, rules: Mapping[str, ImportRule]) -> None:
@@ -481,6 +489,7 @@ class Routing:
         return service
 
     def _round_trip(self, node_id: NodeId) -> float | None:
+        """Threads: any."""
         return self._kernel.members.gossip.core.round_trip(node_id)
 
     def _evict_idle_endpoint(self) -> None:

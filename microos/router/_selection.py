@@ -1,4 +1,7 @@
-"""Selectors, which restrict a call to instances by node, version, labels or cluster."""
+"""Selectors, which restrict a call to instances by node, version, labels or cluster.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

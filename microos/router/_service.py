@@ -3,6 +3,9 @@
 RoutedService         one service: its instances, their load, and the retry budget
  └─ RoutedEndpoint    one endpoint: its policy, circuits, outliers, latency and statistics
      └─ RoutedAttempt one request to one instance
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
 """
 
 from __future__ import annotations

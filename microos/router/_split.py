@@ -19,6 +19,9 @@ Calls with an affinity key are assigned by hashing the service name and the key 
 the assignment is the same on every node and across restarts, but outsiders can't compute it.
 Increasing a version's share doesn't move any keys away from that version. Calls without a key are
 assigned at random.
+
+Threads: any. All data paths share this state, so a change that takes several steps is made under
+`shared_state.lock`.
 """
 
 from __future__ import annotations

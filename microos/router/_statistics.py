@@ -1,4 +1,7 @@
-"""Router statistics, counted since the node started."""
+"""Router statistics, counted since the node started.
+
+Threads: any.
+"""
 
 from collections.abc import Mapping
 

@@ -11,6 +11,8 @@ it. A forged entry has no effect however far it travels, and a genuine one also 
 services in other languages. The signature covers the trace ID, so it is useless in other traces.
 
 Every node can read the secret, since every node may choose its calls' metadata anyway.
+
+Threads: any. The conditions are replaced in one step.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ SIGNATURE_BYTES = 16
 
 
 class SplitTags:
-    """Reads and writes the tags in a trace's baggage, in any thread."""
+    """Reads and writes the tags in a trace's baggage."""
 
     def __init__(self) -> None:
         self.conditions: frozenset[tuple[str, str]] = frozenset()

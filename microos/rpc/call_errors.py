@@ -1,4 +1,7 @@
-"""The errors with which an `RpcConnection` itself fails a call, as opposed to its handler."""
+"""The errors with which an `RpcConnection` itself fails a call, as opposed to its handler.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

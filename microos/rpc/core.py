@@ -36,6 +36,8 @@ Access tokens are sent once per connection, and later calls refer to a token by 
 that first carried it. Both sides evict the oldest tokens in the same order. If frames were lost or
 reordered and the callee can't resolve a reference, the call fails before it starts and the next
 call carries the full token again.
+
+Threads: one at a time, like the `CallDriver` that owns the connection.
 """
 
 from __future__ import annotations
@@ -362,6 +364,7 @@ class RpcConnection:
 
     @property
     def has_queued_responses(self) -> bool:
+        """Threads: any."""
         return bool(self._queued_responses)
 
     def respond(

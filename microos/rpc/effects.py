@@ -3,6 +3,8 @@
 Every outgoing call that isn't cancelled locally produces exactly one `ResponseFrame` (with the
 reassembled body) or `CallFailed` event. Every `CallArrived` event is followed either by a call to
 `respond` or `fail` from the driver, or by exactly one `CallCancelled` event.
+
+Threads: any.
 """
 
 from collections.abc import Mapping, Sequence

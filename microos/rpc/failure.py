@@ -5,6 +5,8 @@ message and `facts` dictionary. A `RemoteError` also carries its chain of causes
 application-defined subclasses are handled by `router/_error_classes.py`. Values in `facts` are
 converted to strings if the protocol doesn't support their type. Long strings are truncated rather
 than rejected, because the caller must always receive an error.
+
+Threads: any.
 """
 
 from __future__ import annotations

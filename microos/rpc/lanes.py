@@ -19,6 +19,8 @@ acquire a permit.
 
 Source: Dally, "Virtual-Channel Flow Control" (1992), for lanes; Gopal, "Prevention of
 Store-and-Forward Deadlock in Computer Networks" (1985), for one buffer class per hop.
+
+Threads: one at a time, like the `RpcConnection` that owns it.
 """
 
 from __future__ import annotations

@@ -22,6 +22,8 @@ callee deducts the transit time (`peer_clock.py`).
 
 New fields are appended with defaults, and older versions ignore them. The decoder enforces all
 length limits.
+
+Threads: any.
 """
 
 from collections.abc import Mapping

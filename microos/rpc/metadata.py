@@ -1,4 +1,7 @@
-"""Call and response metadata: string pairs with case-insensitive keys."""
+"""Call and response metadata: string pairs with case-insensitive keys.
+
+Threads: any. A `Metadata` belongs to one call, and moves along with it.
+"""
 
 from collections.abc import Iterator, Mapping, MutableMapping
 

@@ -16,6 +16,8 @@ callee holds the call and queries the caller's clock before subtracting the tran
     ClockResponse(requested, sent) ───▶ started with the remaining time, or rejected
 
 Source: Cristian, "Probabilistic Clock Synchronization" (1989).
+
+Threads: one at a time, like the `RpcConnection` that owns it.
 """
 
 from __future__ import annotations

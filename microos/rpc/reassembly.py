@@ -8,6 +8,9 @@ A link delivers frames in order, but a chunk can be lost when a node switches to
 that case, the affected body is dropped and other bodies are unaffected. Switching links can't
 duplicate a chunk or make a body exceed its announced size, so both conditions are treated as
 protocol errors.
+
+Threads: one at a time, like the `RpcConnection` that owns it. Only the node's `ReassemblyTotal` is
+shared.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Builds a service's contract.
 
 The schemas were written when the handlers were declared, so this runs no application code.
+
+Threads: any.
 """
 
 from __future__ import annotations

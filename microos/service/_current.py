@@ -1,4 +1,7 @@
-"""Tracks the call and the resources that belong to the running code."""
+"""Tracks the call and the resources that belong to the running code.
+
+Threads: any. Its state is in context variables.
+"""
 
 from collections.abc import Callable, Mapping
 from math import inf

@@ -1,4 +1,7 @@
-"""An event that a service has declared with `Service.publishes`."""
+"""An event that a service has declared with `Service.publishes`.
+
+Threads: any.
+"""
 
 from typing import Any
 

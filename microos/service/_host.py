@@ -1,4 +1,7 @@
-"""Connects the functions that a node's services declare to the node's kernel."""
+"""Connects the functions that a node's services declare to the node's kernel.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 
@@ -250,10 +253,12 @@ class ServiceHost:
         is_serving = self.serving.is_set
 
         async def run_once_serving(call: IncomingCall) -> bytes | HandlerResponse:
+            """Threads: any."""
             await calls.scheduler.in_node(self._require_serving(endpoint))
             return await handler(call)
 
         def run(call: IncomingCall) -> Awaitable[bytes | HandlerResponse]:
+            """Threads: any."""
             return handler(call) if is_serving() else run_once_serving(call)
 
         return run
@@ -393,6 +398,7 @@ class ServiceHost:
         durations = self._durations
 
         async def run(call: IncomingCall) -> bytes | HandlerResponse:
+            """Threads: any."""
             with recorder.handler(name, call.span, call.metadata, durations):
                 return await handler(call)
 
@@ -405,6 +411,7 @@ def traced_subscriber(
     """Like `ServiceHost._traced`, but also record the failures that a caller would report."""
 
     async def run(call: IncomingCall) -> bytes | HandlerResponse:
+        """Threads: any."""
         with recorder.handler(name, call.span, call.metadata, durations) as span:
             if call.span_fields is not None:
                 span.fields = call.span_fields
@@ -440,7 +447,10 @@ def _check_task_selection(only: Sequence[str], services: Sequence[Service]) -> N
 
 
 def _record_rejection(span: RecordedSpan, error: RejectedError) -> None:
-    """Keep the trace of a rejected message, because no caller will hear of the rejection."""
+    """Keep the trace of a rejected message, because no caller will hear of the rejection.
+
+    Threads: any.
+    """
     span.keep()
     is_invalid_payload = origin_of(error) == "request"
     if is_invalid_payload:
@@ -451,7 +461,10 @@ def _record_rejection(span: RecordedSpan, error: RejectedError) -> None:
 
 
 def _record_timeout(span: RecordedSpan, name: str, cancellation: BaseException) -> None:
-    """Fail the span of a handler that timed out, which its cancellation alone wouldn't do."""
+    """Fail the span of a handler that timed out, which its cancellation alone wouldn't do.
+
+    Threads: any.
+    """
     timeout = TimeoutError(f"{name} timed out")
     # The cancellation's traceback shows where the handler was waiting.
     span.set_error(timeout.with_traceback(cancellation.__traceback__))

@@ -3,6 +3,8 @@
 Whatever a client lacks is replaced by a placeholder. Most are only used inside handlers, where they
 can't affect the contract. The others leave `MARKER` in a schema or a topic, and the declarations
 that have it are left out, because we could only guess their types.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -16,6 +16,8 @@
 
 Each decorator except `lifespan` returns the original function, so tests can call it directly. An
 RPC handler's `Endpoint`, such as `payments.charge`, is stored as an attribute of the function.
+
+Threads: any. Nodes only read a service.
 """
 
 from __future__ import annotations

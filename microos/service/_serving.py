@@ -25,6 +25,9 @@ reaches the caller unchanged, whereas one raised by a bucket operation inside th
 This module catches exceptions from application code but lets cancellation propagate. An endpoint's
 middleware chain is composed once, when the node opens, and an empty chain adds no overhead. For a
 streaming endpoint, middleware runs until the stream ends.
+
+Threads: any. A call is served in the event loop whose driver received it, and its `def` steps run
+in worker threads. The servers never change, and the rest belongs to one call.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence

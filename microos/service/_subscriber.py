@@ -1,4 +1,7 @@
-"""The endpoint of a handler that `Service.on` subscribes to messages or events."""
+"""The endpoint of a handler that `Service.on` subscribes to messages or events.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

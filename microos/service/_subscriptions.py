@@ -4,6 +4,8 @@
 
 A member only consumes while it has a healthy, authorized instance to deliver to. Otherwise the
 group is like that of a service which is down: its events wait, and its lag is reported.
+
+Threads: node only.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Posts durable events to the instances of a registered service, as signed CloudEvents.
 
 Sources: Standard Webhooks 1.0.0, and the structured mode of the CloudEvents HTTP binding.
+
+Threads: node only.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""`Settings`, which holds a node's identity and addresses, and a section for each feature."""
+"""`Settings`, which holds a node's identity and addresses, and a section for each feature.
+
+Threads: any. Settings are immutable.
+"""
 
 import ipaddress
 import os

@@ -22,6 +22,8 @@ A leader election is simply a lock in the `LEADERS` namespace.
 
 Source: Burrows, "The Chubby lock service" (OSDI 2006), §2.4 (sequencers); Kleppmann, "How to do
 distributed locking" (2016), fencing tokens.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -137,6 +139,7 @@ class Lease(Handle):
         return reason
 
     def _loss_reason(self) -> str:
+        """Threads: any."""
         return "revoked" if self._revoked else self._session.peek_lost()
 
     def _correct_to_revoked(self) -> None:

@@ -1,4 +1,7 @@
-"""What a task's own code can use: `current_task()` and `RetryLater`."""
+"""What a task's own code can use: `current_task()` and `RetryLater`.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

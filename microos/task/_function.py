@@ -1,4 +1,7 @@
-"""A task function, with the options that `Service.task` has validated."""
+"""A task function, with the options that `Service.task` has validated.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

@@ -116,6 +116,7 @@ class Outboxes:
         """The keys of the receipts of the rows that this node has added, by task ID."""
 
     def __bool__(self) -> bool:
+        """Threads: any."""
         return bool(self._tables)
 
     def add(self, table: TaskRows) -> None:
@@ -132,7 +133,10 @@ class Outboxes:
                 self._expected.popitem(last=False)
 
     def may_expect(self, id: str) -> bool:
-        """Return False if `expected` would certainly not return this ID, without any I/O."""
+        """Return False if `expected` would certainly not return this ID, without any I/O.
+
+        Threads: any.
+        """
         return id in self._expected
 
     async def expected(

@@ -1,4 +1,7 @@
-"""The application-facing and stored representations of a task."""
+"""The application-facing and stored representations of a task.
+
+Threads: any.
+"""
 
 from dataclasses import dataclass, field
 from operator import attrgetter

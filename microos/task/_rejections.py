@@ -4,6 +4,8 @@ A task that catches a rejection makes a decision, such as to book a standard roo
 is sold out. If a later attempt asked for the suite again, the guest could end up with both.
 
 Encoding and decoding run the application's code, so they belong in the step's own thread.
+
+Threads: any.
 """
 
 import threading

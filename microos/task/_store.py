@@ -2,6 +2,8 @@
 
 operation ─▶ batched with this node's concurrent operations ─▶ one command on the Raft log
 lookup    ─▶ query, on this node or on a member
+
+Threads: node only.
 """
 
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
@@ -226,7 +228,10 @@ class TaskStore:
     async def _commit(
         self, requests: list[Sequence[TaskOperation]], timeout: float, session: NodeSession | None
     ) -> list[TaskVerdicts]:
-        """Commit several callers' operations as one command, and return each caller's verdicts."""
+        """Commit several callers' operations as one command, and return each caller's verdicts.
+
+        Threads: any.
+        """
         operations = tuple(each for request in requests for each in request)
         result = await self.kernel.log.execute(
             TaskStateMachine,
@@ -260,7 +265,10 @@ class TaskStore:
         return msgspec.structs.replace(found, compensations=compensations)
 
     def require_own_service(self, name: str) -> None:
-        """Raise if a task's service only runs in other clusters, so that it would wait forever."""
+        """Raise if a task's service only runs in other clusters, so that it would wait forever.
+
+        Threads: any.
+        """
         service, _, _ = name.rpartition(".")
         rule = self._import_rule(service)
         if rule.is_only_imported:
@@ -272,7 +280,10 @@ class TaskStore:
             )
 
     def require_cluster(self, name: str) -> None:
-        """Raise if this is a script in a cluster of its own, which would take the task with it."""
+        """Raise if this is a script in a cluster of its own, which would take the task with it.
+
+        Threads: any.
+        """
         is_alone = self.kernel.members.count_live() == 1
         if not (is_alone and self.is_stray()):
             return

@@ -1,4 +1,7 @@
-"""What enqueuing a task and delaying an event have in common."""
+"""What enqueuing a task and delaying an event have in common.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

@@ -897,6 +897,7 @@ def _name_of(task: Callable[..., Any] | str | None) -> str | None:
 
 
 def _contract_of(task: object) -> TypedContract:
+    """Threads: any."""
     contract = getattr(task, DECLARATION, None)
     # A stub may stand for any function, but a declared handler is known to be a task or not.
     if isinstance(contract, Endpoint) and contract.handler is task and not contract.is_task:

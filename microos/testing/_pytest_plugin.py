@@ -32,6 +32,8 @@ class UnmodifiedImports:
     pytest rewrites every module of a distribution that contains a plugin. That is slow, and it
     makes lazy imports compile syntax trees in the node's thread, which isn't thread-safe on some
     versions of CPython (python/cpython#106905).
+
+    Threads: any.
     """
 
     def find_spec(

@@ -1,6 +1,8 @@
 """Keeps the credentials in URLs out of logs, traces and error messages.
 
 Source: OpenTelemetry's semantic conventions for `url.full`, which use the same placeholder.
+
+Threads: any.
 """
 
 from __future__ import annotations

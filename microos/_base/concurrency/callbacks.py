@@ -1,4 +1,7 @@
-"""Running callbacks: the default for optional ones, and awaiting one in another context."""
+"""Running callbacks: the default for optional ones, and awaiting one in another context.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

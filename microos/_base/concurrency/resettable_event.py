@@ -16,6 +16,8 @@ several tasks wait, each for its own condition, the task that makes the change c
 
     while not condition():
         await changed.wait()
+
+Threads: one at a time, whichever runs the tasks that wait for the event.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import trio
 
 
 class ResettableEvent:
-    """A `trio.Event` with the `clear` method of `asyncio.Event`. It isn't thread-safe."""
+    """A `trio.Event` with the `clear` method of `asyncio.Event`."""
 
     __slots__ = ("_event",)
 
@@ -34,6 +36,7 @@ class ResettableEvent:
         self._event = trio.Event()
 
     def is_set(self) -> bool:
+        """Threads: any."""
         return self._event.is_set()
 
     def set(self) -> None:

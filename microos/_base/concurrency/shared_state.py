@@ -2,6 +2,8 @@
 
 It guards routing statistics, histograms, the near cache and the like. It is only held for a moment
 and never across an `await`, so under the GIL a single lock per process costs no concurrency.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 All messages are msgspec Structs encoded as plain MessagePack, which any language can read. msgspec
 can raise three different exception types when decoding untrusted input; this module converts all of
 them to `RemoteProtocolError`. Application values use a separate codec, in `microos._base.values`.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Hashes that are stable across nodes: xxHash with explicit seeds, never Python's `hash`."""
+"""Hashes that are stable across nodes: xxHash with explicit seeds, never Python's `hash`.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

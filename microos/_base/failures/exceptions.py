@@ -1,6 +1,8 @@
 """Helpers that classify, name and unwrap exceptions.
 
 The exception classes themselves are defined in `microos.errors`.
+
+Threads: any.
 """
 
 import gc

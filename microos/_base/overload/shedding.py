@@ -32,6 +32,8 @@ This module is sans-I/O. Calls, web requests, the HTTP API and writes all use it
 
 Source: Maurer, "Fail at Scale" (ACM Queue, 2015), for allowing a long queue only while it is a
 burst; Cardwell et al., "BBR" (ACM Queue, 2016), for taking the best recent rate as the capacity.
+
+Threads: any. A shedder isn't thread-safe, so it is either confined or used under a lock.
 """
 
 from __future__ import annotations

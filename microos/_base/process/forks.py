@@ -3,6 +3,8 @@
 A forked child inherits the parent's file descriptors. Unless they are closed, the node's port,
 connections and data directory lock remain in use until the child exits, even if the parent has
 already exited.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -22,6 +22,8 @@ Wherever possible, a function checks for the interface rather than for the opera
 also covers sandboxes that lack part of Linux, and lets the tests run the fallbacks on Linux.
 
 Source: proc(5), tcp(7) and unix(7) on Linux; fsync(2), fcntl(2) and ps(1) on macOS.
+
+Threads: any.
 """
 
 from __future__ import annotations

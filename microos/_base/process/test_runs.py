@@ -1,4 +1,7 @@
-"""Tells whether this process is running tests, and what it had inherited before they started."""
+"""Tells whether this process is running tests, and what it had inherited before they started.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

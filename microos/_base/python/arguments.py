@@ -1,4 +1,7 @@
-"""Type checks for the arguments of public functions."""
+"""Type checks for the arguments of public functions.
+
+Threads: any.
+"""
 
 from numbers import Real
 

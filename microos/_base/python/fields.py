@@ -9,6 +9,8 @@
 A field's annotation defines its type and valid range, and its docstring provides the description.
 Loading, validation and documentation are all derived from these definitions, so they always stay in
 sync. The settings themselves are defined in `microos/settings/`.
+
+Threads: any.
 """
 
 import ast

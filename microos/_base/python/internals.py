@@ -2,6 +2,8 @@
 
 We only use such internals where there is no supported hook. If one is gone, code that runs at
 startup raises an error. Code that runs later only warns, so that it can still serve or shut down.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Inspects the signatures of the application's functions."""
+"""Inspects the signatures of the application's functions.
+
+Threads: any.
+"""
 
 import inspect
 import sys

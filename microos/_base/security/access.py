@@ -11,6 +11,8 @@ Rules don't apply to them, so an admin operation changes them only for an admini
 
 A callee sees the token of every call that it receives, so a service's own token is *bound* to the
 calling node. Only a request that arrives on that node's connection can present such a token.
+
+Threads: any. Only the node's thread changes the policy, and it replaces each part in one step.
 """
 
 from __future__ import annotations

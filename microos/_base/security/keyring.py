@@ -28,6 +28,8 @@ outsider costs one key derivation and no memory. `cryptography` is imported when
 is created, so nodes without a secret never load it.
 
 Source: RFC 5869 (HKDF), NIST SP 800-38D (GCM), RFC 6479 (replay window).
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ def format_key(key: bytes) -> str:
 
 
 def parse_keys(secret: str) -> tuple[bytes, ...]:
-    """Parse a comma-separated secret into its keys, primary key first.
+    """Parse a comma-separated secret into its keys, primary key first. Threads: any.
 
     Raises:
         ValueError: If the secret is invalid. The message is a single line and never includes any
@@ -86,6 +88,7 @@ def parse_keys(secret: str) -> tuple[bytes, ...]:
 
 
 def _parse_key(text: str, position: int) -> bytes:
+    """Threads: any."""
     try:
         # The length identifies the encoding: as base64, 64 characters would decode to 48 bytes,
         # which is not a valid key size.
@@ -102,7 +105,7 @@ def _parse_key(text: str, position: int) -> bytes:
 
 
 def key_id(key: bytes) -> int:
-    """Return a number from 1 to 255 that identifies the key without revealing it."""
+    """Return a number from 1 to 255 that identifies the key without revealing it. Threads: any."""
     return 1 + hashlib.sha256(b"microos key id 1" + key).digest()[0] % 255
 
 
@@ -195,6 +198,8 @@ class Keyring:
     def encrypt_value(self, data: bytes, nonce: bytes, context: Sequence[str]) -> bytes:
         """Encrypt a value for storage. The result consists of the key ID, nonce and ciphertext.
 
+        Threads: any.
+
         Args:
             nonce: 12 random bytes. Random nonces are safe here because there are far fewer than
                 2^32 stored values.
@@ -206,7 +211,7 @@ class Keyring:
         return bytes([self.primary_id]) + nonce + ciphertext
 
     def decrypt_value(self, ciphertext: bytes, context: Sequence[str]) -> bytes:
-        """Authenticate and decrypt the result of `encrypt_value`.
+        """Authenticate and decrypt the result of `encrypt_value`. Threads: any.
 
         Raises:
             DecryptionError: If no key has the value's key ID (`unknown_key`), or the value was
@@ -232,6 +237,7 @@ class Keyring:
         return {id: self._derive(key, b"microos ca 1") for id, key in self._keys.items()}
 
     def _derive(self, key: bytes, info: bytes) -> bytes:
+        """Threads: any."""
         hkdf = self._new_hkdf(self._new_hash(), length=limits.KEY_SIZE, salt=self._salt, info=info)
         return hkdf.derive(key)
 

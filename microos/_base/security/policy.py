@@ -21,6 +21,8 @@ A request is evaluated in this order:
 3. If no rule matches, endpoints that are public or declare a scope are allowed. Any other request
    is allowed if no rules exist for its kind of operation (such as calls or `kv.write`), and denied
    otherwise.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ Merging is lossless, so cluster-wide quantiles are as accurate as those of a sin
 the error.
 
 Source: OpenTelemetry's exponential histogram.
+
+Threads: any, provided that the owner of a `Distribution` holds a lock to change it.
 """
 
 from __future__ import annotations

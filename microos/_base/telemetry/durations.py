@@ -14,6 +14,8 @@ A task that raises an error from its `raises` counts as `rejected`, whatever the
 
 A *mismatch* is a call whose arguments (`rejected`) or result (`failed`) didn't fit the declared
 types. Either side may be wrong, so it only counts against an instance whose peers do better.
+
+Threads: any. Durations are appended to a list without a lock, and merged under `shared_state.lock`.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ Such an event is logged only if its class declares `_logged_as = (level, event_n
 name is declared explicitly so that renaming the class doesn't break operators' log searches. If the
 severity depends on the event's fields, a `_log_level` property returns the actual level, or None to
 suppress the record.
+
+Threads: any.
 """
 
 from __future__ import annotations

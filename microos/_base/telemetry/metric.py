@@ -5,6 +5,8 @@
 
 A metric without labels has a single series, and you can call that series' methods directly on the
 metric. Metrics and series are thread-safe, and their API is modeled on prometheus_client.
+
+Threads: any. `_lock` guards all values.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ and a task's record is logged by the parent process, which has neither the task'
 nor its tags and breadcrumbs. Where the SDK does listen to the log, we drop its copy of the event.
 
 microos never imports the SDK, so an application that doesn't use it pays for a dictionary lookup.
+
+Threads: any.
 """
 
 from __future__ import annotations

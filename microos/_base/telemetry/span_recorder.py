@@ -18,6 +18,9 @@ calls `OpenSpan.keep`. `trace/_traces.py` stores the retained traces. Retention 
 a kind of error that hasn't been retained recently may overdraw the limit, so that a noisy error
 can't crowd out a rare one. Overload makes every request slow or late, and storing a trace costs
 more than most requests, so only a few such traces are retained as examples.
+
+Threads: any. A span belongs to one operation, and finished ones are appended to a list without a
+lock.
 """
 
 from __future__ import annotations
@@ -522,7 +525,7 @@ class _RetentionBucket:
 
 
 class SpanRecorder:
-    """A thread-safe buffer of one node's most recent spans.
+    """A buffer of one node's most recent spans.
 
     Args:
         now: The monotonic clock that measures durations, in seconds.

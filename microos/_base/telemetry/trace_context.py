@@ -10,6 +10,8 @@ starts a new trace.
 One entry of the baggage is ours: the *split entry*, by which calls are routed (`router/_tags.py`).
 
 Source: W3C Trace Context Level 2, W3C Baggage, openzipkin/b3-propagation.
+
+Threads: any.
 """
 
 from __future__ import annotations

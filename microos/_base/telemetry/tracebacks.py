@@ -3,6 +3,8 @@
 `traceback.format_exception` takes up to a millisecond, which is too slow to run for every request
 of an error storm. A storm repeats the same few stacks, however, so each stack is formatted once,
 and the spans share the resulting string. No frame outlives the call, and locals are never read.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ handling the message. Instead, one task sleeps until the most recently observed 
 is rescheduled only if the deadline has moved earlier, or if a spurious wakeup is imminent. For
 example, an acknowledged probe leaves behind a stale timer that is due within milliseconds and would
 otherwise wake an idle process.
+
+Threads: one at a time, whichever runs the alarm's clock.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ so they are safe to use in the sans-I/O protocol cores. Callers count their own 
 and reset the count on success.
 
 Source: Brooker, "Exponential Backoff And Jitter" (AWS Architecture Blog, 2015).
+
+Threads: any.
 """
 
 from __future__ import annotations

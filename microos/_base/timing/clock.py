@@ -73,9 +73,11 @@ class AwakeClock:
         self._suspended_before = suspended()
 
     def now(self) -> float:
+        """Threads: any."""
         return self._clock.now() - self._lag()
 
     def _lag(self) -> float:
+        """Threads: any."""
         return self._suspended() - self._suspended_before
 
     def call_at(self, at: float, fn: Callable[[], None]) -> Callable[[], None]:

@@ -1,4 +1,7 @@
-"""Durations: parsing them, and deriving the timeouts that depend on each other."""
+"""Durations: parsing them, and deriving the timeouts that depend on each other.
+
+Threads: any.
+"""
 
 import re
 from typing import ClassVar

@@ -1,4 +1,7 @@
-"""`Codec`: encodes, decodes and validates the values of one declared type."""
+"""`Codec`: encodes, decodes and validates the values of one declared type.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 
@@ -139,7 +142,7 @@ def _cached_codec(hint: Any, spelling: str | None) -> Codec[Any]:
 
 
 class Codec(Generic[T]):
-    """An immutable, thread-safe codec for one declared type. Use `codec_of` to create one."""
+    """An immutable codec for one declared type. Use `codec_of` to create one."""
 
     def __init__(self, hint: Any) -> None:
         self.hint = hint

@@ -7,6 +7,8 @@ The libraries can't simply be handed the whole value. msgspec would send the fie
 and drop UTC offsets, and pydantic would mask secrets and can't mark fields as unset.
 
 Invariant: the outcome is that of `writer.py`, byte for byte. Any unusual column is passed to it.
+
+Threads: any.
 """
 
 from __future__ import annotations

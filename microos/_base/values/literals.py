@@ -2,6 +2,8 @@
 
 Most values without a declared type are literals. They run no application code and always decode to
 themselves, so they need neither shapes nor a trial decoding. The bytes are those of `ValueWriter`.
+
+Threads: any.
 """
 
 from itertools import repeat

@@ -2,6 +2,8 @@
 
 `msgspec.json.schema` says too little for a contract. It describes a `datetime` as any string, omits
 the type of a dict's keys, and puts module paths into the names of definitions.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -15,6 +15,8 @@ and enums are always behind a `$ref`. Types that JSON lacks are told apart like 
 
 pydantic adds further formats, such as `uri`. `minLength` and `maxLength` count the bytes of
 `binary`. A field with a default isn't `required`, and has no `default` if a function computes it.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ lists the digests of the scalars to mask, and leaves the value's own encoding as
     {"$microos.secrets": [DIGESTS, VALUE]}
 
 This keeps secrets off screens. It doesn't protect them from anyone who can read the stored bytes.
+
+Threads: any.
 """
 
 from __future__ import annotations

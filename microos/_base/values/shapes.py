@@ -2,6 +2,8 @@
 
 A shape describes a value's fields and items. It doesn't include constraints, which are enforced by
 the validator. A shape can be built for any type hint. Recursive types produce cyclic shapes.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@
 
 Most values are encoded without tags, so programs written in other languages can read them as
 ordinary MessagePack or JSON. The design is modeled on MongoDB's Extended JSON.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Converts between the `datetime` values of applications and the Unix times that nodes use.
 
 Nothing here reads a clock, so simulated code can use this module in place of `datetime`.
+
+Threads: any.
 """
 
 from datetime import UTC, datetime, timedelta, tzinfo

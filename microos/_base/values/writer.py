@@ -1,4 +1,7 @@
-"""Converts values to plain data according to their shape, and detects lossy round trips."""
+"""Converts values to plain data according to their shape, and detects lossy round trips.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

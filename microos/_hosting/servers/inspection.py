@@ -3,6 +3,8 @@
 We look at the stack, at the object that handles SIGTERM, and at the server's other children. What
 to look for there is in each server's own module, except for the variables of an ASGI request's
 task, which have the same names under gunicorn and uvicorn.
+
+Threads: any.
 """
 
 from __future__ import annotations

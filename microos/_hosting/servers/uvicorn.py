@@ -46,7 +46,7 @@ SERVER_ATTRIBUTES = ("config", "should_exit", "server_state")
 
 
 def own_server() -> Any:
-    """Return uvicorn's `Server`, or whatever else handles SIGTERM."""
+    """Return uvicorn's `Server`, or whatever else handles SIGTERM. Threads: any."""
     return signal_receiver(NAME, "Server", SERVER_ATTRIBUTES)
 
 

@@ -1,4 +1,7 @@
-"""Connects a node's authorization policy to its internal endpoints and its waiting tasks."""
+"""Connects a node's authorization policy to its internal endpoints and its waiting tasks.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 

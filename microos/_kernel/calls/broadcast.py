@@ -5,6 +5,8 @@
 
 Members check an admin operation again, because the sender's copy of the policy may be outdated.
 Clients don't, because they may lack the `auth` extra that it takes to verify a token.
+
+Threads: node only.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Attaches the two ends of a stream (`streams.py`) to the call that carries it."""
+"""Attaches the two ends of a stream (`streams.py`) to the call that carries it.
+
+Threads: one at a time, like the `CallDriver` that owns it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A concurrency limiter with a FIFO wait queue and per-caller deadlines."""
+"""A concurrency limiter with a FIFO wait queue and per-caller deadlines.
+
+Threads: one at a time, in the event loop of the semaphore's waiters.
+"""
 
 from __future__ import annotations
 
@@ -101,6 +104,9 @@ class WeightedSemaphore:
         return self.used + units <= self._total or not self.used
 
     def statistics(self) -> QueueStatistics:
-        """Return the queue's statistics. Callers that timed out are counted as drops."""
+        """Return the queue's statistics. Callers that timed out are counted as drops.
+
+        Threads: any.
+        """
         size = self.used + len(self._waiting)
         return QueueStatistics(self._name, size, self._total, "wait", self._timeouts)

@@ -7,6 +7,8 @@
 Thanks to the second route, no call ever waits for a data connection or fails for lack of one. It
 also covers requests to this node's own replicas and `def` handlers, which need the node's thread
 anyway.
+
+Threads: one at a time, whichever runs the path's scheduler.
 """
 
 from __future__ import annotations
@@ -116,10 +118,12 @@ class PathCallDriver(CallDriver):
         """The earliest time for the next dial, for the targets that were dialed recently."""
 
     def open(self, me: NodeId, service: str = "") -> None:
+        """Threads: node only, before the path has started."""
         super().open(me, service)
         self._connections[me] = PeerConnections(self.loop_endpoints, self._peers[me])
 
     def peer_for(self, node_id: NodeId, endpoint: str) -> CallPeer | None:
+        """Threads: any."""
         connections = self._connections.get(node_id)
         if connections is None:
             return None
@@ -166,7 +170,7 @@ class PathCallDriver(CallDriver):
         deadline: float,
         options: dict[str, Any],
     ) -> None:
-        """Send a call over the link. Called in the node's thread."""
+        """Send a call over the link. Threads: node only."""
 
         def ended(outcome: Outcome) -> None:
             self.scheduler.call_threadsafe(partial(self._deliver_from_node, call, outcome))
@@ -192,6 +196,8 @@ class PathCallDriver(CallDriver):
         self.scheduler.call_in_node(partial(self._send_in_node, send, done))
 
     def _send_in_node(self, send: SendRingRequest, done: RequestCallback) -> None:
+        """Threads: node only."""
+
         def ended(outcome: RequestOutcome) -> None:
             self.scheduler.call_threadsafe(partial(self._store_request_ended, done, outcome))
             self._dial_soon(send.owner.node_id, STORE)
@@ -239,7 +245,7 @@ class PathCallDriver(CallDriver):
         deadline: float,
         options: dict[str, Any],
     ) -> ResponseFrame:
-        """Make a streaming call with the node's own driver. Runs in the node's thread."""
+        """Make a streaming call with the node's own driver. Threads: node only."""
         self._dial_soon(node_id, endpoint)  # Don't make later calls wait for this one to end.
         try:
             return await self._node_driver._attempt_streaming(
@@ -250,7 +256,7 @@ class PathCallDriver(CallDriver):
             self._dial_soon(node_id, endpoint)
 
     def _dial_soon(self, node_id: NodeId, endpoint: str) -> None:
-        """Start dialing a node, unless that is pointless for now. Called in the node's thread."""
+        """Start dialing a node, unless that is pointless for now. Threads: node only."""
         now = self.scheduler.now()
         is_internal = endpoint.startswith(INTERNAL_PREFIX)
         target = (node_id, is_internal)
@@ -269,7 +275,7 @@ class PathCallDriver(CallDriver):
         self._spawn(partial(self._dial, target, endpoint))
 
     async def _dial(self, target: DialTarget, endpoint: str) -> None:
-        """Dial a data connection in the node's thread, and hand it to the path's."""
+        """Dial a data connection, and hand it to the path's thread. Threads: node only."""
         node_id, _ = target
         dialed = await self._links.data.dial(node_id, endpoint, self.scheduler)
         self._dialing.remove(target)
@@ -298,14 +304,14 @@ class PathCallDriver(CallDriver):
 
     @property
     def has_outgoing_calls(self) -> bool:
-        """Whether any call is in flight. Thread-safe."""
+        """Whether any call is in flight. Threads: any."""
         if self._calls_in_node or self._store_requests_in_node:
             return True
         return any(peer.awaits_responses() for peer in self._all_peers())
 
     @property
     def is_serving(self) -> bool:
-        """Whether any accepted call hasn't been fully responded to yet. Thread-safe."""
+        """Whether any accepted call hasn't been fully responded to yet. Threads: any."""
         # Check the stages in the order in which a call passes through them, so that none is missed.
         peers = self._all_peers()
         if any(peer.scopes for peer in peers) or self.handlers.scopes:
@@ -313,7 +319,7 @@ class PathCallDriver(CallDriver):
         return any(peer.gathered or peer.pumping or peer.has_queued_responses for peer in peers)
 
     def close_sockets(self) -> None:
-        """Close the sockets from any thread, provided that no event loop has registered them."""
+        """Close the sockets, provided that no event loop has registered them. Threads: any."""
         for peer in list(self._attached):
             assert peer.data is not None
             peer.data.stream.close()
@@ -348,9 +354,11 @@ class DataPath:
 
     @property
     def has_outgoing_calls(self) -> bool:
+        """Threads: any."""
         return self.calls.has_outgoing_calls
 
     def close_sockets(self) -> None:
+        """Threads: any."""
         self.calls.close_sockets()
 
     def close(self) -> None:
@@ -362,7 +370,10 @@ class DataPath:
 
 
 class DataPathFactory:
-    """Creates the paths that `DataPaths` asks for, beside the node's own driver and links."""
+    """Creates the paths that `DataPaths` asks for, beside the node's own driver and links.
+
+    Threads: any.
+    """
 
     def __init__(
         self, local: LocalNode, tasks: NodeTasks, calls: CallDriver, links: LinkManager
@@ -377,6 +388,7 @@ class DataPathFactory:
         return DataPath(calls, on_error)
 
     def serve_on(self, path: DataPath) -> None:
+        """Threads: node only."""
         path.calls.open(self._local.node_id, self._local.service)
         path.calls.handlers.pair_with(self._calls.handlers)
         self._links.data.serve_in_loop(path.calls)
@@ -401,7 +413,7 @@ def _accept_no_frames(node_id: NodeId, channel: Channel, frames: Sequence[bytes]
 
 
 def _cancel(call: NodeThreadCall) -> None:
-    """Cancel a call in the node's thread. Any earlier, `call.cancel` might not be set yet."""
+    """Cancel a call. Threads: node only, since `call.cancel` might not be set any earlier."""
     call.cancel()
 
 

@@ -17,6 +17,8 @@ The store's requests share these peers and this timer, but not the RPC core (`st
 
 The simulator's `cores` layer runs this class on its event heap
 (`tests/support/simulator/calls.py`).
+
+Threads: one at a time. The node's thread has one driver, and so does each data path.
 """
 
 from __future__ import annotations
@@ -190,7 +192,7 @@ class CallDriver:
 
     @property
     def loop_endpoints(self) -> Collection[str]:
-        """The endpoints whose handlers run in this driver's event loop."""
+        """The endpoints whose handlers run in this driver's event loop. Threads: any."""
         return self._handlers.keys()
 
     def serve_inline(self, endpoint: str, handler: InlineHandler) -> None:
@@ -752,6 +754,7 @@ class CallDriver:
             self._pump(peer)
 
     def _all_peers(self) -> list[CallPeer]:
+        """Threads: any."""
         peers = [*self._peers.values(), *self._attached]
         return peers + [peer.other for peer in peers if peer.other is not None]
 

@@ -1,4 +1,7 @@
-"""Runs the handlers of incoming calls in worker tasks, and tracks how many are running."""
+"""Runs the handlers of incoming calls in worker tasks, and tracks how many are running.
+
+Threads: one at a time, like the `CallDriver` that owns the supervisor.
+"""
 
 from __future__ import annotations
 
@@ -150,11 +153,14 @@ class HandlerSupervisor:
 
     @property
     def running(self) -> int:
-        """The number of running handlers."""
+        """The number of running handlers. Threads: any."""
         return sum(self.running_by_service().values())
 
     def running_by_service(self) -> dict[str, int]:
-        """Return the number of running handlers per service, omitting idle services."""
+        """Return the number of running handlers per service, omitting idle services.
+
+        Threads: any.
+        """
         # Copy the counts first, because another thread may add a service at any time.
         return dict(Counter(dict(self._running)) + Counter(dict(self._running_elsewhere)))
 

@@ -1,4 +1,7 @@
-"""An incoming call, as its handler sees it."""
+"""An incoming call, as its handler sees it.
+
+Threads: any. These objects move along with their call, which only one thread works on at a time.
+"""
 
 from __future__ import annotations
 

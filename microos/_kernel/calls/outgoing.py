@@ -1,4 +1,7 @@
-"""The caller's side of a call: arguments for `CallDriver.post`, and its outcome."""
+"""The caller's side of a call: arguments for `CallDriver.post`, and its outcome.
+
+Threads: any. These objects move along with their call, which only one thread works on at a time.
+"""
 
 from __future__ import annotations
 

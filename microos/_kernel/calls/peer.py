@@ -1,4 +1,7 @@
-"""Per-peer state for the RPC driver."""
+"""Per-peer state for the RPC driver.
+
+Threads: one at a time, like the `CallDriver` that owns the peer.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,10 @@ class CallPeer:
 
     @property
     def has_queued_responses(self) -> bool:
-        """Whether a response is waiting for the link or the data connection to drain."""
+        """Whether a response is waiting for the link or the data connection to drain.
+
+        Threads: any.
+        """
         # Other threads read this, so an attribute that may become None is only read once.
         transport = None if self.data is None else self.data.transport
         store = self.store
@@ -99,7 +105,7 @@ class CallPeer:
         return not (is_serving or self.awaits_responses())
 
     def awaits_responses(self) -> bool:
-        """Return whether any outgoing call or store request is in flight. Thread-safe."""
+        """Return whether any outgoing call or store request is in flight. Threads: any."""
         store = self.store
         return bool(self.waiting or (store is not None and store.pending))
 

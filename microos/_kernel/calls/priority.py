@@ -27,6 +27,9 @@ A process that has had no calls from its own cluster for a while applies no limi
 
 Source: RFC 6817 (LEDBAT), for background traffic that yields when the delay rises; Maurer, "Fail at
 Scale" (ACM Queue, 2015), for serving the newest waiting request first.
+
+Threads: any. The node's thread and the application's event loop share one limit, under
+`shared_state.lock`.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ Nothing here starts a task or waits. Whatever one read causes is written togethe
 one system call per peer. The `CallDriver` that owns this channel tells it about its peers, so a
 request fails for the same reasons as a call: its deadline has passed, the link is lost, the dial
 has failed, or gossip has declared the peer dead.
+
+Threads: one at a time, like the `CallDriver` that owns the channel.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ class StoreChannel:
 
     @property
     def queued_count(self) -> int:
-        """The length of the longest queue of requests that wait for a link. Thread-safe."""
+        """The length of the longest queue of requests that wait for a link. Threads: any."""
         return max((each.queued_count for each in list(self._peer_of)), default=0)
 
     def send(self, sends: Sequence[SendRingRequest], done: RequestCallback) -> None:

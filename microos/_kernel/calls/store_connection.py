@@ -16,6 +16,8 @@ Invariants:
   chunk, so that the store can't delay heartbeats. Small messages overtake large ones.
 - Memory is bounded. Requests to a peer that doesn't respond fail once they add up to
   `KV_BACKLOG_BYTES`, and a peer's requests wait while its unread responses exceed `RPC_BACKLOG`.
+
+Threads: one at a time, like the `CallDriver` that owns the connection.
 """
 
 from __future__ import annotations
@@ -240,7 +242,7 @@ class StoreConnection:
 
     @property
     def queued_count(self) -> int:
-        """The number of requests that are waiting for the link. Thread-safe."""
+        """The number of requests that are waiting for the link. Threads: any."""
         return len(self._queued_requests)
 
     def fail_requests(self) -> None:

@@ -5,6 +5,8 @@
 
 The two ends stay in the application's loop, so they behave the same with or without a data
 connection. Only pull requests and their responses cross threads.
+
+Threads: one at a time, in the data path's loop.
 """
 
 from __future__ import annotations
@@ -35,36 +37,38 @@ class StreamBridge:
 
     @property
     def streams(self) -> CallerStreams:
-        """The ends to pass to the node's driver."""
+        """The ends to pass to the node's driver. Threads: node only."""
         end: Any = self
         arguments = None if self._arguments is None else end
         results = None if self._results is None else end
         return CallerStreams(arguments, results)
 
-    # Called in the node's thread.
-
     def pull(self, position: int, responder: DeferredResponder) -> None:
+        """Threads: node only."""
         self._in_path(self._serve_pull, position, responder)
 
     def connect(self, pull: PullFunction, end_call: Callable[[MicroosError], None]) -> None:
+        """Threads: node only."""
         assert self._results is not None
         self._pull = pull
         self._in_path(self._results.connect, self._request, partial(self._in_node, end_call))
 
     def disconnect(self) -> None:
+        """Threads: node only."""
         self._pull = None
         self._cancel_pull()
         self._in_path(self.close)
 
     def _in_path(self, function: Callable[..., object], *arguments: object) -> None:
+        """Threads: node only."""
+
         def run() -> None:
+            """Threads: one at a time."""
             # Once this attempt is over, the ends may already belong to the next one.
             if not self._is_closed:
                 function(*arguments)
 
         self._scheduler.call_threadsafe(run)
-
-    # Called in the data path's loop.
 
     def close(self) -> None:
         """Detach the ends from this attempt. Idempotent."""
@@ -89,6 +93,7 @@ class StreamBridge:
         """The receiver's `PullFunction`, which has the node's thread send the request."""
 
         def start() -> None:
+            """Threads: node only."""
             if self._pull is not None:
                 self._cancel_pull = self._pull(position, timeout, partial(self._in_path, deliver))
 
@@ -104,4 +109,5 @@ class StreamBridge:
         return cancel
 
     def _in_node(self, function: Callable[..., object], *arguments: object) -> None:
+        """Threads: any."""
         self._scheduler.call_in_node(partial(function, *arguments))

@@ -19,6 +19,8 @@ call.
 Each end belongs to one event loop, but its items may be produced or consumed in another thread.
 `ItemSender.offer` and `ItemReceiver.take` only touch a buffer, so that thread enters the loop only
 when it has to wait, which is about once per batch.
+
+Threads: one at a time, in the event loop of the stream's end.
 """
 
 from __future__ import annotations
@@ -140,7 +142,7 @@ class ItemSender:
         return bool(self._position or self._sent)
 
     def check_size(self, item: bytes) -> None:
-        """Raise `LimitError` if an item is too large. This method is thread-safe."""
+        """Raise `LimitError` if an item is too large. Threads: any."""
         if len(item) > limits.STREAM_ITEM_MAX:
             raise LimitError(
                 f"{self._endpoint}: stream item size ({len(item)} bytes) exceeds the limit of "
@@ -149,6 +151,8 @@ class ItemSender:
 
     def offer(self, item: bytes, post: Callable[[Callable[[], object]], object] = call) -> bool:
         """Queue one item, and return whether the producer may continue without `wait_for_room`.
+
+        Threads: any.
 
         Args:
             post: Schedules a function in the stream's event loop, if called from another thread.
@@ -165,6 +169,7 @@ class ItemSender:
         return not self._is_full() and self._scheduler.now() < self._slice_ends
 
     def _is_full(self) -> bool:
+        """Threads: any."""
         return (
             self._bytes_offered - self._bytes_sent >= limits.STREAM_WINDOW_BYTES
             or len(self._waiting) >= limits.STREAM_WINDOW_ITEMS
@@ -384,11 +389,12 @@ class ItemReceiver(Handle, Generic[T]):
     # Iteration.
 
     def __aiter__(self) -> ItemReceiver[T]:
+        """Threads: any."""
         return self
 
     @in_caller
     async def __anext__(self) -> T:
-        """Return the next item.
+        """Return the next item. Threads: any.
 
         Raises:
             MicroosError: If the stream failed. The error is raised after all items that preceded
@@ -400,11 +406,11 @@ class ItemReceiver(Handle, Generic[T]):
         return self.decode(item)
 
     def take(self) -> msgspec.Raw | None:
-        """Return the next encoded item, or None if the reader must use `receive`. Thread-safe."""
+        """Return the next encoded item, or None if the reader must use `receive`. Threads: any."""
         return next(self._items, None) if self.scheduler.now() < self._slice_ends else None
 
     async def receive(self) -> msgspec.Raw:
-        """Wait for the next encoded item, in a coroutine marked with `in_caller`."""
+        """Wait for the next encoded item, in a coroutine marked with `in_caller`. Threads: any."""
         while True:
             # The item stays in the buffer during the wait, so a cancellation can't lose it.
             await self.scheduler.enter(self._wait_readable())
@@ -414,7 +420,10 @@ class ItemReceiver(Handle, Generic[T]):
                 return item
 
     def decode(self, item: msgspec.Raw) -> T:
-        """Decode the next item in the reader's thread. An invalid item ends the stream."""
+        """Decode the next item in the reader's thread. An invalid item ends the stream.
+
+        Threads: any.
+        """
         self._decoded_count += 1
         try:
             return self._decode(item)

@@ -7,6 +7,8 @@ Every node therefore asks regularly, and its replica is stale unless the latest 
 
 A busy node is always a few entries behind, but it reaches any given read index within moments, so
 its replica is never reported as stale.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ class Freshness:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the replica may be outdated. Thread-safe."""
+        """Whether the replica may be outdated. Threads: any."""
         # Reading the clock makes this true after a pause, before any of the node's tasks has run.
         is_overdue = self._clock.now() > self.confirmed_at + self._interval + self._timeout
         return self._is_interrupted or is_overdue

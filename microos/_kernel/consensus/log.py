@@ -3,6 +3,8 @@
 The underlying group object changes over time (`roles/`). It is None until the node joins a
 cluster. After that, the object is a `MemberGroup` if the node stores a log replica, and a
 `ClientGroup` otherwise.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ class ReplicatedLog:
 
     @property
     def group(self) -> MemberGroup | ClientGroup | None:
-        """The current group, or None until this node has joined a cluster."""
+        """The current group, or None until this node has joined a cluster. Threads: any."""
         return self._current.group
 
     @property
@@ -107,7 +109,7 @@ class ReplicatedLog:
 
     @property
     def is_ready(self) -> bool:
-        """Whether `wait_joined` would return immediately. Thread-safe."""
+        """Whether `wait_joined` would return immediately. Threads: any."""
         current = self._current
         return current.group is not None and current.joined.is_set() and not self.is_closed
 
@@ -362,12 +364,15 @@ class ReplicatedLog:
 
     @property
     def is_local(self) -> bool:
-        """Whether this node stores a replica of the Raft log, unlike a client or observer."""
+        """Whether this node stores a replica of the Raft log, unlike a client or observer.
+
+        Threads: any.
+        """
         return not isinstance(self.group, ClientGroup)
 
     @property
     def followed(self) -> NodeId | None:
-        """The member that streams state to this client or observer, or None."""
+        """The member that streams state to this client or observer, or None. Threads: any."""
         return self.group.source if isinstance(self.group, ClientGroup) else None
 
     def until_following_another(self, member: NodeId) -> AbstractContextManager[object]:
@@ -377,17 +382,20 @@ class ReplicatedLog:
 
     @property
     def leader(self) -> NodeId | None:
-        """The ID of the Raft leader, or None if it is unknown."""
+        """The ID of the Raft leader, or None if it is unknown. Threads: any."""
         return self.group.leader if self.group is not None else None
 
     @property
     def has_leader(self) -> bool:
-        """Whether a leader is known. This says nothing about the replica; see `is_stale`."""
+        """Whether a leader is known. This says nothing about the replica; see `is_stale`.
+
+        Threads: any.
+        """
         return self.leader is not None
 
     @property
     def is_stale(self) -> bool:
-        """Whether this node may be missing committed changes (`freshness.py`). Thread-safe."""
+        """Whether this node may be missing committed changes (`freshness.py`). Threads: any."""
         group = self._current.group
         return group is None or group.leader is None or group.freshness.is_stale
 
@@ -397,7 +405,10 @@ class ReplicatedLog:
 
     @property
     def configuration(self) -> Configuration:
-        """The Raft configuration as applied on this node, which is empty until the node joins."""
+        """The Raft configuration as applied on this node, which is empty until the node joins.
+
+        Threads: any.
+        """
         group = self._current.group
         return _NO_MEMBERS if group is None else group.state_machines.configuration
 
@@ -456,7 +467,7 @@ class ReplicatedLog:
         return diskless
 
     def has_durable_majority(self) -> bool:
-        """Return whether `volatile_majority` is known to be empty. Thread-safe."""
+        """Return whether `volatile_majority` is known to be empty. Threads: any."""
         members, configuration, diskless = self._volatile
         is_current = members is self._members.all() and configuration is self.configuration
         return is_current and not diskless
@@ -518,7 +529,10 @@ async def _send(
     *,
     at_leader: bool = False,
 ) -> bytes:
-    """Submit a command from a data path, or from the node's thread if `path` is None."""
+    """Submit a command from a data path, or from the node's thread if `path` is None.
+
+    Threads: any.
+    """
     sender = sessions.sender_on(path)
     return await sender.submit(state_machine, command, session, deadline, at_leader=at_leader)
 

@@ -30,6 +30,8 @@ started anew, so nothing limits `wall - wall_offset`.
 
 Durable keys have a stricter clock (`kv/_durable/ttl_clock.py`), which turns writes away until the
 downtime is known. Here writes go on, and the downtime only ages the records that precede it.
+
+Threads: node only.
 """
 
 from collections.abc import Callable
@@ -368,5 +370,8 @@ class RetentionTimer:
 
 
 def clamp_time(seconds: float) -> float:
-    """Return the nearest `ClockTime`, because a command with another couldn't be decoded."""
+    """Return the nearest `ClockTime`, because a command with another couldn't be decoded.
+
+    Threads: any.
+    """
     return min(max(0.0, seconds), TIME_MAX)

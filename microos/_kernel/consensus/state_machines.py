@@ -1,4 +1,7 @@
-"""Registers the features' replicated state machines, and dispatches their events."""
+"""Registers the features' replicated state machines, and dispatches their events.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +75,7 @@ class StateMachineRegistry:
         self.needed_to_serve.update(each.number for each in state_machines)
 
     def is_on_every_node(self, state_machine: int) -> bool:
-        """Return whether clients and observers have a state machine too. Thread-safe."""
+        """Return whether clients and observers have a state machine too. Threads: any."""
         return state_machine in self.handlers and state_machine not in self.members_only
 
     def on_snapshot(self, save: Callable[[], Awaitable[None]]) -> None:

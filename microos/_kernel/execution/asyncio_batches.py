@@ -1,4 +1,8 @@
-"""The `BatchRunner` for an asyncio application's event loop (see `batches.py`)."""
+"""The `BatchRunner` for an asyncio application's event loop (see `batches.py`).
+
+Threads: any. Unless a method says otherwise, it runs in the application's loop, or in the node's
+thread once that loop is closed.
+"""
 
 from __future__ import annotations
 
@@ -31,24 +35,23 @@ class AsyncioBatchRunner(Generic[J]):
         self._ended: list[J] = []
         """The jobs that have ended in this iteration of the loop, after having waited."""
 
-    # Called in the node's thread.
-
     def start(self, jobs: Sequence[J]) -> None:
+        """Threads: node only."""
         for job in jobs:
             job.submit(self)
         wake(self._loop, partial(self._create_tasks, jobs))
 
     def cancel(self, job: J) -> None:
+        """Threads: node only."""
         if job.is_cancelled:
             return
         job.is_cancelled = True
         wake(self._loop, partial(self._cancel_task, job))
 
     def _collect(self, jobs: list[J]) -> None:
+        """Threads: node only."""
         # A job can be reported twice if the loop closes just as it is cancelled.
         self._on_ended([job for job in jobs if job.end(self)])
-
-    # Called in the application's loop, or in the node's thread if that loop is closed.
 
     def _create_tasks(self, jobs: Sequence[J]) -> None:
         loop = self._loop

@@ -1,4 +1,7 @@
-"""The scheduler for an asyncio application's event loop."""
+"""The scheduler for an asyncio application's event loop.
+
+Threads: application only, in its event loop.
+"""
 
 from __future__ import annotations
 
@@ -131,6 +134,7 @@ class AsyncioTask(AsyncioCancelScope):
     task: asyncio.Task[Any]
 
     def cancel_soon(self) -> None:
+        """Threads: any."""
         with suppress(RuntimeError):  # The loop has been closed.
             self.task.get_loop().call_soon_threadsafe(self.cancel)
 
@@ -158,13 +162,16 @@ class AsyncioScheduler(ForeignScheduler):
 
     @property
     def is_closed(self) -> bool:
+        """Threads: any."""
         return self._loop.is_closed()
 
     def call_threadsafe(self, function: Callable[[], object]) -> None:
+        """Threads: any."""
         if not self._loop.is_closed():
             self._mailbox.post(function)
 
     def _wake(self, function: Callable[[], None]) -> None:
+        """Threads: any."""
         with suppress(RuntimeError):  # The loop has just been closed.
             self._loop.call_soon_threadsafe(function, context=self._context)
 

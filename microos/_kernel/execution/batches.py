@@ -7,6 +7,8 @@ Waking another thread costs more than a short handler does. Only the crossings a
 each job has its own context, can be cancelled alone, and is reported as soon as the loop has run
 the other jobs that were ready. This module implements that for the node's own loop, which also
 covers the simulator, and `asyncio_batches.py` implements it for an asyncio application's loop.
+
+Threads: node only, apart from the jobs themselves.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ J = TypeVar("J", bound=BatchJob)
 
 
 class BatchRunner(Protocol):
-    """Runs jobs in one event loop. Its methods are called in the node's thread."""
+    """Runs jobs in one event loop."""
 
     def start(self, jobs: Sequence[BatchJob]) -> None:
         """Start jobs in order. Each is passed to `on_ended` once, even if it never runs."""

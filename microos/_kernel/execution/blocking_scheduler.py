@@ -1,4 +1,7 @@
-"""The scheduler for a thread, which polls its sockets until the running operation is done."""
+"""The scheduler for a thread, which polls its sockets until the running operation is done.
+
+Threads: one at a time, whichever has claimed the path (`thread_paths.py`).
+"""
 
 from __future__ import annotations
 
@@ -73,10 +76,11 @@ class BlockingScheduler(ForeignScheduler):
 
     @property
     def has_work(self) -> bool:
-        """Whether there are functions to call or bytes to write."""
+        """Whether there are functions to call or bytes to write. Threads: any."""
         return bool(self._soon or self._writers)
 
     def call_threadsafe(self, function: Callable[[], object]) -> None:
+        """Threads: any."""
         self._soon.append(function)
         if self.is_closed:
             self.close()
@@ -88,7 +92,10 @@ class BlockingScheduler(ForeignScheduler):
         self._on_work()
 
     def close(self) -> None:
-        """Call the scheduled functions now and in the future, because no thread will poll again."""
+        """Call the scheduled functions now and in the future, because no thread will poll again.
+
+        Threads: any.
+        """
         self.is_closed = True
         self._wakeup_reader.close()
         self._wakeup_writer.close()

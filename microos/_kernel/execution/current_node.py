@@ -9,6 +9,8 @@ A context variable isn't enough by itself, because ASGI servers run the lifespan
 request handlers as sibling tasks, so a request may not see a value that the lifespan handler has
 set (Kludex/uvicorn#1151). `nodes` therefore keeps a process-wide registry of open nodes, which only
 `current_node` reads.
+
+Threads: any.
 """
 
 import os

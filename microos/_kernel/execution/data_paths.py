@@ -9,6 +9,8 @@
 Every data path runs the same drivers, on its own scheduler and its own connections. The node's
 thread keeps the control plane, and shares its results as immutable snapshots or behind locks.
 The drivers belong to a higher layer (`_kernel/calls/data_path.py`), which passes in their factory.
+
+Threads: any. Paths are added and removed in one atomic step, and readers iterate over a copy.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class PathFactory(Protocol[P]):
     """Equips a scheduler with the drivers and connections that make it a data path."""
 
     def create(self, scheduler: Scheduler, on_error: Callable[[str, Exception], None]) -> P:
-        """Return a path that only makes calls. Thread-safe."""
+        """Return a path that only makes calls."""
 
     def serve_on(self, path: P) -> None:
         """Make a path serve calls as well."""
@@ -100,7 +102,7 @@ class DataPaths(Generic[P]):
         return self._factory.has_spare_descriptors()
 
     def open_path(self, scheduler: Scheduler, on_error: Callable[[str, Exception], None]) -> P:
-        """Create a path. Thread-safe."""
+        """Create a path."""
         path = self._factory.create(scheduler, on_error)
         self.open.add(path)
         # Check after registering the path, so that it can't slip past a concurrent `close`.
@@ -109,18 +111,24 @@ class DataPaths(Generic[P]):
         return path
 
     def open_in_loop(self, scheduler: Scheduler) -> P:
-        """Create the path in the application's event loop, which also serves calls."""
+        """Create the path in the application's event loop, which also serves calls.
+
+        Threads: node only.
+        """
         self.loop = self.open_path(scheduler, self.on_error)
         self._factory.serve_on(self.loop)
         return self.loop
 
     def open_in_node_loop(self, scheduler: Scheduler) -> P:
-        """Like `open_in_loop`, for the simulator, whose applications share the node's loop."""
+        """Like `open_in_loop`, for the simulator, whose applications share the node's loop.
+
+        Threads: node only.
+        """
         self._in_node_loop = self.open_in_loop(scheduler)
         return self._in_node_loop
 
     def close(self) -> None:
-        """Close every path, because the node has stopped."""
+        """Close every path, because the node has stopped. Threads: node only."""
         self._is_closed = True
         for path in list(self.open):
             path.scheduler.call_threadsafe(path.close)

@@ -1,4 +1,7 @@
-"""What the schedulers for asyncio and for threads have in common."""
+"""What the schedulers for asyncio and for threads have in common.
+
+Threads: one at a time, whichever runs the scheduler.
+"""
 
 from __future__ import annotations
 

@@ -15,6 +15,8 @@ thread or to a data path (`_kernel/execution/data_paths.py`):
         return self._codec.decode(data)
 
 These decorators have no effect in a trio application, which runs in the same thread as the node.
+
+Threads: any. The state is in context variables.
 """
 
 from __future__ import annotations

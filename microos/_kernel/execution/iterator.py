@@ -4,6 +4,9 @@
 
 An iterator that is dropped without being closed releases its resources when it is garbage
 collected, so breaking out of a plain `async for` loop doesn't leak them.
+
+Threads: one at a time, in the event loop that owns the iterator. That is the node's, except for a
+stream on a data path.
 """
 
 from __future__ import annotations
@@ -40,10 +43,11 @@ class ClosableIterator(Handle, Generic[T]):
         return None
 
     async def _receive(self) -> Any:
-        """Wait for the next raw item. Runs in the node's thread."""
+        """Wait for the next raw item. Threads: node only."""
         raise NotImplementedError
 
     def __aiter__(self) -> Self:
+        """Threads: any."""
         return self
 
     @in_caller
@@ -85,6 +89,7 @@ class ClosableIterator(Handle, Generic[T]):
             release()
 
     def __del__(self) -> None:
+        """Threads: any."""
         if self._release is not None and self._process == forks.process:
             # Defer the release, because the garbage collector can run in any thread at any time.
             with suppress(trio.RunFinishedError):

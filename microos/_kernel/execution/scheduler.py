@@ -4,6 +4,8 @@ Routing, retries, RPC and the store's coordinator run wherever their caller runs
 loop, in an asyncio loop, or in a thread that blocks. They therefore wait, wake and set timers only
 through a `Scheduler`. This module implements it for trio, which also covers the simulator, and
 `asyncio_scheduler.py` and `blocking_scheduler.py` implement it for asyncio and for threads.
+
+Threads: one at a time, whichever runs the scheduler.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ class Waiter(Generic[T]):
 
 
 class Scheduler(Clock, Protocol):
-    """An event loop, on the node's clock. Unless noted, use it only from the loop's own thread."""
+    """An event loop, on the node's clock."""
 
     waiter: Callable[[], Waiter[Any]]
     catch_up_max: float
@@ -81,7 +83,7 @@ class Scheduler(Clock, Protocol):
 
     @property
     def is_closed(self) -> bool:
-        """Whether the loop has stopped permanently. Thread-safe."""
+        """Whether the loop has stopped permanently. Threads: any."""
 
     def timeout_at(self, at: float) -> AbstractContextManager[Any]:
         """Return a `Cancellable` context manager that cancels its block at `at`."""
@@ -123,7 +125,7 @@ class BackgroundTask(Protocol):
     """A task that `TaskScheduler.spawn` has started."""
 
     def cancel_soon(self) -> None:
-        """Cancel the task. This is safe in any thread, and in `__del__`."""
+        """Cancel the task. Threads: any, even in `__del__`."""
 
     async def stop(self) -> None:
         """Cancel the task, and wait for it to exit."""
@@ -163,7 +165,7 @@ class TaskScheduler(Scheduler, Protocol):
 
 
 class TrioTask:
-    """A `BackgroundTask` in the node's event loop."""
+    """A `BackgroundTask` in the node's event loop. Threads: node only."""
 
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
@@ -171,6 +173,7 @@ class TrioTask:
         self._token = trio.lowlevel.current_trio_token()
 
     def cancel_soon(self) -> None:
+        """Threads: any."""
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self.scope.cancel)
 
@@ -181,7 +184,7 @@ class TrioTask:
 
 
 class TrioScheduler:
-    """Schedules work in the node's own event loop, while `run` is active."""
+    """Schedules work in the node's own event loop, while `run` is active. Threads: node only."""
 
     catch_up_max = 0.0
 
@@ -202,6 +205,7 @@ class TrioScheduler:
 
     @property
     def is_closed(self) -> bool:
+        """Threads: any."""
         return self.nursery is None
 
     def call_soon(self, function: Callable[[], object]) -> None:
@@ -214,9 +218,11 @@ class TrioScheduler:
         return coroutine
 
     def enter(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Threads: any."""
         return in_node(coroutine)
 
     def enter_now(self, function: Callable[[], object]) -> None:
+        """Threads: any."""
         in_node_now(function)
 
     def spawn(

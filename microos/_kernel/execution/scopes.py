@@ -1,4 +1,7 @@
-"""A set of cancel scopes that can be cancelled together."""
+"""A set of cancel scopes that can be cancelled together.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@ or a read repair. The path's next borrower finishes that work, or else the node'
 
 A signal handler can raise an exception at any point in the main thread. A path that was interrupted
 in this way is discarded, so that no other operation depends on its state.
+
+Threads: any. A path is only run by the thread that has claimed it, which takes one atomic step. The
+pool is replaced under `shared_state.lock`, and read without it.
 """
 
 from __future__ import annotations
@@ -91,7 +94,7 @@ class PooledPath:
 
     @property
     def has_work(self) -> bool:
-        """Whether someone still has to run the path. Thread-safe."""
+        """Whether someone still has to run the path."""
         return self.scheduler.has_work or self.path.has_outgoing_calls
 
     @property
@@ -224,11 +227,15 @@ class ThreadPaths:
                 raise
 
     def _start_upkeep_timer(self) -> None:
+        """Threads: node only."""
         if not self._is_closed:
             self._clock.call_at(self._clock.now() + UPKEEP_INTERVAL, self._upkeep)
 
     def _upkeep(self) -> None:
-        """Run the idle paths in the node's thread, and come back while any has work left."""
+        """Run the idle paths in the node's thread, and come back while any has work left.
+
+        Threads: node only.
+        """
         self._is_upkeep_scheduled = False
         has_work = False
         for pooled in self._pool:
@@ -244,7 +251,10 @@ class ThreadPaths:
             self._schedule_upkeep()
 
     def _visit(self, pooled: PooledPath) -> bool:
-        """Run a claimed path without blocking, give it up, and return whether work is left."""
+        """Run a claimed path without blocking, give it up, and return whether work is left.
+
+        Threads: node only.
+        """
         try:
             pooled.scheduler.run_once(0.0)
         except Exception as error:

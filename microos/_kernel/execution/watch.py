@@ -2,6 +2,8 @@
 
 Updates are conflated: a slow reader skips intermediate states but always receives the latest state,
 so no queue is needed.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -51,6 +53,8 @@ class WatchRegistry:
         self, key: str, current: Callable[[], T], convert: Callable[[Any], T] | None = None
     ) -> Watch[T]:
         """Create a watch that yields `current()` initially and after each `notify(key)`.
+
+        Threads: any.
 
         Args:
             convert: Applied to each state in the reader's thread.

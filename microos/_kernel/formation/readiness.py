@@ -5,6 +5,8 @@ no cluster yet ─▶ in the group and caught up ─▶ all readiness conditions
 
 The application's code needs less than that, namely `has_state`: the config, the policy and the
 registered instances. Catching up provides them, and so does a member's last known copy.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -193,6 +195,7 @@ class NodeReadiness:
 
     @property
     def storage(self) -> str:
+        """Threads: any."""
         if self.disk_problem:
             return "full"
         return self._current.group.storage if self._current.group is not None else "ok"

@@ -59,7 +59,10 @@ class LocalNode(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cluster_id(self) -> bytes:
-        """The cluster ID, which is empty until this node has joined or bootstrapped a cluster."""
+        """The cluster ID, which is empty until this node has joined or bootstrapped a cluster.
+
+        Threads: any.
+        """
         return self.files.identity.cluster
 
     @property

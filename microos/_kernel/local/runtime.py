@@ -112,6 +112,7 @@ def system(
     clock.now()
 
     def random_stream(consumer: str) -> RandomSource:
+        """Threads: any."""
         return random.Random(f"{consumer}/{os.urandom(16).hex()}")
 
     def observe_safely(source: str, diagnostic: object) -> None:

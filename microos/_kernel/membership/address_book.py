@@ -2,6 +2,8 @@
 
 Gossip sends its frames over the links, and the links dial the addresses that gossip has learned.
 Both therefore receive this table, which only gossip writes.
+
+Threads: any. Only the node's thread changes the book, by replacing its table in one step.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from microos.gossip.members import GossipMember
 
 
 class AddressBook:
-    """The known members by node ID. Any thread may read it."""
+    """The known members by node ID."""
 
     def __init__(self) -> None:
         self._by_id: dict[NodeId, GossipMember] = {}

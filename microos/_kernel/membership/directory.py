@@ -1,4 +1,7 @@
-"""This node's view of the cluster membership, and its own gossip announcements."""
+"""This node's view of the cluster membership, and its own gossip announcements.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 
@@ -79,11 +82,14 @@ class MemberDirectory:
         return self.shutdown_started_at < inf
 
     def all(self) -> tuple[GossipMember, ...]:
-        """Return an immutable snapshot of all known members, including this node."""
+        """Return an immutable snapshot of all known members, including this node. Threads: any."""
         return self.gossip.members
 
     def count_live(self) -> int:
-        """Count this node and the live members. Unlike `all`, this omits a day's tombstones."""
+        """Count this node and the live members. Unlike `all`, this omits a day's tombstones.
+
+        Threads: any.
+        """
         return self.gossip.core.live_count
 
     def on_change(self, callback: Callable[[], None]) -> None:

@@ -6,6 +6,8 @@ later still. With fixed timeouts, a cluster that once needs more than a second p
 therefore have to serve each of them two or three times, and would never catch up.
 
 Source: Jacobson, "Congestion Avoidance and Control" (SIGCOMM 1988), section 2.
+
+Threads: any. Each attribute is replaced in one step, and a lost sample does no harm.
 """
 
 from math import inf
@@ -26,7 +28,7 @@ MEMORY = 10.0
 
 
 class Patience:
-    """The factor by which the timeouts for failing over are stretched. Thread-safe."""
+    """The factor by which the timeouts for failing over are stretched."""
 
     def __init__(self, clock: Clock, election_timeout: float) -> None:
         self._clock = clock
@@ -62,7 +64,10 @@ class Patience:
             self._latencies = (self._latencies[1], self._sampled_at - sent_at)
 
     def follow_adverts(self, members: tuple[GossipMember, ...], *, is_host_busy: bool) -> None:
-        """Note whether most members with a log lack CPU. Gossip tells us even if none responds."""
+        """Note whether most members with a log lack CPU. Gossip tells us even if none responds.
+
+        Threads: node only.
+        """
         if members is not self._members:
             self._members = members
             self._cpu_supplies = [

@@ -101,7 +101,7 @@ class StarvationDetector:
         return bool(self._supply)
 
     def seconds_suspended(self) -> float:
-        """Return for how long this process has been suspended in total. Thread-safe.
+        """Return for how long this process has been suspended in total. Threads: any.
 
         The result is up to a second short for each suspension, which may begin between samples.
         """

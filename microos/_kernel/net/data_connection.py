@@ -14,6 +14,8 @@ link (`resumption.py`).
 
 Invariant: a data connection is only opened while its two processes have a link, and is closed with
 that link. Failure detection therefore applies to data connections too.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -90,11 +92,13 @@ class DataConnectionUser(Protocol):
     def loop_endpoints(self) -> Collection[str]: ...
 
     def attach(self, connection: DataConnection) -> object:
-        """Start using a connection. Called in the scheduler's thread."""
+        """Start using a connection. Threads: one at a time, whichever runs the scheduler."""
 
 
 class DataConnection:
-    """An authenticated connection for calls and the store, used from one scheduler's thread.
+    """An authenticated connection for calls and the store.
+
+    Threads: one at a time. The node's thread creates it, and hands it to its scheduler's.
 
     Args:
         hello: The peer's `Hello`.
@@ -303,25 +307,30 @@ class DataConnection:
 
     connection_lost = close
 
-    # The `ResumableConnection` interface, which the node's thread uses.
+    # The `ResumableConnection` interface.
 
     def send_keepalive(self) -> None:
+        """Threads: node only."""
         self.scheduler.call_threadsafe(partial(self._send_control, LinkKeepalive))
 
     def switch(self, stream: ByteStream, peer_received: int) -> None:
+        """Threads: node only."""
         self.scheduler.call_threadsafe(partial(self._switch, stream, peer_received))
 
     async def catch_up(self) -> None:
+        """Threads: node only."""
         done = trio.Event()
         self.scheduler.call_threadsafe(partial(self.scheduler.call_in_node, done.set))
         await done.wait()
 
     def avoid(self) -> None:
+        """Threads: node only."""
         if not self.inbound:  # Only the dialer can retire it without failing a call.
             self.is_retired = True
             self.scheduler.call_threadsafe(lambda: self.drained())
 
     def abort(self) -> None:
+        """Threads: node only."""
         self.is_retired = True
         if self.inbound:
             # Stop serving requests immediately, because their responses could no longer be sent. A
@@ -337,7 +346,7 @@ _STORE = Channel.STORE
 
 
 class DataConnections:
-    """Opens and supervises data connections in the node's thread, whichever thread uses them."""
+    """Opens and supervises data connections, whichever thread uses them."""
 
     def __init__(self, watchdogs: Watchdogs) -> None:
         self._watchdogs = watchdogs

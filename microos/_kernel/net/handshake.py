@@ -38,6 +38,8 @@ Messages on the `LINK` channel are MessagePack arrays `[kind, …]`:
 | 12 | Bye | reason |
 | 13 | ResumeRequest | connection ID, generation, start, sent, received, is receiving |
 | 14 | ResumeResponse | verdict, received |
+
+Threads: node only.
 """
 
 from collections import deque
@@ -190,7 +192,7 @@ decode_link_message: Decoder[LinkMessage] = Decoder(LinkMessage)
 
 
 def link_frame(message: LinkMessage) -> bytes:
-    """Encode a link message as a frame."""
+    """Encode a link message as a frame. Threads: any."""
     return wire.pack_frame(Channel.LINK, encode(message))
 
 

@@ -10,6 +10,8 @@ and only that connection drains the send queue.
 A link is never closed just because the peer is unresponsive: the peer may be suspended or holding
 the GIL, and in-flight calls must survive such pauses. Its watchdog (`resumption.py`) finds out
 whether the connection has been dropped instead, and if so, moves the link to a new stream.
+
+Threads: node only.
 """
 
 from __future__ import annotations

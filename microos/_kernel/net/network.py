@@ -147,7 +147,7 @@ class Network(Protocol):
     """A factory for sockets."""
 
     def has_spare_descriptors(self) -> bool:
-        """Return whether there are enough file descriptors for optional sockets. Thread-safe."""
+        """Return whether there are enough file descriptors for optional sockets. Threads: any."""
 
     async def udp(self, address: Address) -> UdpSocket:
         """Bind a datagram socket. Port 0 selects a free port.

@@ -4,6 +4,8 @@
 glibc later reuses the small piece for an object that may live for hours, and the hole behind it is
 too short for the next read. Under a light load, the heap thus grew by a megabyte a minute. Reading
 into a reused buffer, and copying what arrived, allocates exactly what is needed.
+
+Threads: any.
 """
 
 from __future__ import annotations

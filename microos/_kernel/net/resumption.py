@@ -89,7 +89,10 @@ CONNECTION_ERRORS = (
 
 
 class ReplayBuffer:
-    """A connection's byte counts and unacknowledged output. Only its own thread may modify it."""
+    """A connection's byte counts and unacknowledged output. Only its own thread may modify it.
+
+    Threads: any.
+    """
 
     def __init__(self, id: int, received: int, now: float) -> None:
         self.id = id

@@ -9,6 +9,8 @@ cores).
 
 Only `resolve` performs DNS lookups. All other methods require numeric addresses, so that an address
 received from a peer can never block the event loop on DNS.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -114,7 +116,7 @@ class SystemUdp:
 
 
 class SystemStream:
-    """A TCP or Unix connection."""
+    """A TCP or Unix connection. Threads: one at a time."""
 
     can_send_nowait = True
 
@@ -188,6 +190,7 @@ class SystemStream:
                 raise trio.BrokenResourceError(f"receive failed: {error}") from error
 
     def is_stalled(self) -> bool:
+        """Threads: any."""
         # TCP_USER_TIMEOUT wouldn't work here, because it also aborts a connection whose peer is
         # alive but not reading.
         return platform.unacknowledged_attempts(self._sock) >= UNACKNOWLEDGED_MAX
@@ -289,6 +292,7 @@ class SystemNetwork:
     """Creates real sockets."""
 
     def has_spare_descriptors(self) -> bool:
+        """Threads: any."""
         try:
             with socket.socket() as sock:
                 # Leave half of the budget to links and to the application.
@@ -436,7 +440,7 @@ def _is_usable(address: Address, family: int) -> bool:
 
 
 def _exceeds_descriptor_budget(descriptor: int) -> bool:
-    """Return whether the process is close to its file descriptor limit.
+    """Return whether the process is close to its file descriptor limit. Threads: any.
 
     The kernel always allocates the lowest free descriptor, so all lower numbers must be in use.
     """
@@ -453,7 +457,10 @@ def _address(
 
 
 def close_socket(sock: socket.socket) -> None:
-    """Close the socket, raising `ClosedResourceError` in any waiting tasks. Idempotent."""
+    """Close the socket, raising `ClosedResourceError` in any waiting tasks. Idempotent.
+
+    Threads: any.
+    """
     if sock.fileno() >= 0:
         if trio.lowlevel.in_trio_run():
             trio.lowlevel.notify_closing(sock)

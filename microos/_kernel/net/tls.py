@@ -11,6 +11,8 @@ alternative name, which must belong to this cluster. `links.py` checks that this
 peer's `Hello`. Validity dates aren't checked.
 
 This module is imported only if the cluster has a secret.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -128,6 +130,8 @@ class OpenSslSession:
     """One side of a TLS connection, covering both the handshake and application data.
 
     Methods never raise undocumented exceptions, regardless of what the peer sends.
+
+    Threads: one at a time.
     """
 
     def __init__(

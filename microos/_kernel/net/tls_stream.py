@@ -6,6 +6,8 @@ A `TlsSession` (`tls.py`) implements the protocol without I/O, and this module c
 to the underlying stream. As with every `ByteStream`, one task may read while another writes, which
 is safe because a TLS 1.3 read never requires a write. The stream is unusable after a cancelled
 `send_all`.
+
+Threads: one at a time. The node's thread sets a stream up, and may then hand it to a data path.
 """
 
 from __future__ import annotations
@@ -226,6 +228,7 @@ class TlsStream:
         return self._stream.channel_binding()
 
     def is_stalled(self) -> bool:
+        """Threads: any."""
         return self._stream.is_stalled()
 
     def close(self) -> None:

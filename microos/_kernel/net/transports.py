@@ -1,4 +1,7 @@
-"""Callback-driven I/O on a `ByteStream`, so that a data connection can run in any event loop."""
+"""Callback-driven I/O on a `ByteStream`, so that a data connection can run in any event loop.
+
+Threads: one at a time, like the data connection that owns the transport.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ class StreamTransport:
 
     @property
     def backlog(self) -> int:
-        """The number of buffered bytes."""
+        """The number of buffered bytes. Threads: any."""
         return sum(map(len, self._unsent))
 
     def write(self, data: Buffer) -> None:

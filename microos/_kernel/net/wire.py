@@ -38,6 +38,8 @@ The checksum is essential on plaintext links: in simulations without it, a singl
 violated Raft's Log Matching Property within two seconds. Frames use XXH3 because it is about 15
 times as fast as zlib's CRC-32 on large bodies. TLS has its own integrity protection, but encrypted
 links keep the checksum so that there is only one frame format.
+
+Threads: any.
 """
 
 import struct
@@ -254,7 +256,7 @@ def pack_frames(channel: int, bodies: Iterable[bytes], flags: int = 0) -> Iterat
 
 
 class FrameReader:
-    """An incremental parser that splits a byte stream into frames.
+    """An incremental parser that splits a byte stream into frames. Threads: one at a time.
 
     Data may be fed in chunks of any size. Memory use is bounded by the largest allowed frame plus
     one chunk.

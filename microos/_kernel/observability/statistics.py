@@ -2,6 +2,8 @@
 
 A snapshot lists each of the node's queues, along with its size limit, overflow policy and drop
 count.
+
+Threads: any.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -27,6 +27,8 @@ calls do, because they leave before the callee sheds.
 
 Source: Jacobson, "Congestion Avoidance and Control" (1988), for starting one operation when another
 ends; Brakmo and Peterson, "TCP Vegas" (1995), for letting the delay stop the window's growth.
+
+Threads: any. A window is only used with `shared_state.lock` held.
 """
 
 from __future__ import annotations
@@ -179,7 +181,7 @@ class _Window:
 
 
 class Backpressure:
-    """Runs the calls and writes of a node's tasks and event handlers, from any thread."""
+    """Runs the calls and writes of a node's tasks and event handlers."""
 
     def __init__(self, clock: Clock, portal: Portal, random: RandomSource) -> None:
         self._clock = clock
@@ -303,6 +305,7 @@ class Backpressure:
             ) from error
 
     async def _wait_in_node(self, window: _Window, operation: _Operation, sheds: int) -> bool:
+        """Threads: node only."""
         clock = self._clock
         if sheds:
             # Keep our turn during the pause, or the next in line would be shed in our stead.

@@ -13,6 +13,8 @@ A request that has no company is committed by its caller. Those that arrive in t
 behind it, and one task commits them, a batch at a time. The application's event loop has queues of
 its own, so its requests never cross to the node's thread. Concurrent threads share the node's,
 because a log entry for each of their requests would halve the throughput of a threaded server.
+
+Threads: any. Each event loop has queues of its own, so nothing takes a lock.
 """
 
 from __future__ import annotations
@@ -238,7 +240,7 @@ class _BatchTarget(msgspec.Struct, Generic[T, R]):
 
 
 class _RequestQueue(Generic[T, R]):
-    """The requests that are waiting behind a command in flight.
+    """The requests that are waiting behind a command in flight. Threads: one at a time.
 
     Args:
         on_idle: Called once the queue has become empty, after which it must not be used.

@@ -18,6 +18,8 @@ are applied again after a backoff with full jitter, as in Brooker, "Exponential 
 
 Source: Hendler, Incze, Shavit, Tzafrir, "Flat Combining and the Synchronization-Parallelism
 Tradeoff" (SPAA 2010).
+
+Threads: one at a time, in the event loop or thread that makes the update.
 """
 
 from __future__ import annotations
@@ -111,6 +113,8 @@ class _PendingUpdate(msgspec.Struct, Generic[S], eq=False):
 
 class UpdateCombiner(Generic[S]):
     """Queues and batches one feature's updates in this process.
+
+    Threads: any. Each event loop has queues of its own, so it needs no lock.
 
     Args:
         name: The queue's name in the node's statistics.

@@ -16,6 +16,8 @@ in first out, in one of two lanes. Each lane may fill the window, so neither hol
 
 A small write only leaves out of turn to pass those of a blocked event loop. A write that gives up
 in the queue has certainly had no effect.
+
+Threads: any. `shared_state.lock` guards the lanes, the window and the shedders.
 """
 
 from __future__ import annotations
@@ -523,7 +525,7 @@ class Turn:
         return self._start()
 
     def set_size(self, size: int) -> None:
-        """Report the size of an admitted write that is now being sent. Thread-safe."""
+        """Report the size of an admitted write that is now being sent."""
         queue = self._queue
         with shared_state.lock:
             lane = self.lane

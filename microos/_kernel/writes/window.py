@@ -10,6 +10,8 @@ how many bytes were in flight and how long they took, and we scale that to the l
 Only answers count, or an outage would look like overload. This module is sans-I/O.
 
 Source: Wei, Jin, Low, Hegde, "FAST TCP" (IEEE/ACM Transactions on Networking, 2006).
+
+Threads: any. Its `WriteQueue` holds `shared_state.lock` to change it.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ the node's loop, where each one waits for a thread of its own. Either way, the n
 enforces the timeouts, so that it notices a blocked loop. A failed attempt is only reported once its
 handler has fully exited, so that it can't overlap with a retry here or on the partition's next
 owner.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ class EventPusher(Protocol):
 
 
 class Attempt(BatchJob):
-    """One run of the handler on one event."""
+    """One run of the handler on one event. Threads: any."""
 
     has_succeeded = False
     error: Exception | None = None

@@ -1,4 +1,7 @@
-"""Submits a node's commands to the event log. Concurrent publishes share a Raft log entry."""
+"""Submits a node's commands to the event log. Concurrent publishes share a Raft log entry.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +51,6 @@ class EventPublisher:
     @in_caller
     async def publish(self, records: Sequence[bytes], *, timeout: float) -> PublishResult:
         """Atomically append encoded `EventRecord`s.
-
-        This runs in the caller's thread (see `in_caller`).
 
         Raises:
             LimitError: If a topic has reached its quota.

@@ -15,6 +15,8 @@ greater of that index and the previous event's position plus one.
 
 Only commands remove chunks, so every node removes the same ones. If nobody publishes, the leader
 sends `ExpireEvents`, which also accounts for downtime (`_kernel/consensus/retention.py`).
+
+Threads: node only.
 """
 
 from collections import Counter, deque
@@ -149,7 +151,7 @@ class ExpireEvents(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The result of `PublishEvents` and `CopyEvents`."""
+    """The result of `PublishEvents` and `CopyEvents`. Threads: any."""
 
     positions: tuple[int, ...]
     repeated: tuple[int, ...] = ()

@@ -27,6 +27,8 @@ peer's backlog is at most the current subscriptions plus those that it was told 
 Redis confirms `SUBSCRIBE` once its one server knows. NATS servers send each other the same kind of
 deltas (`RS+` and `RS-`) but don't acknowledge them, so a client can't tell when its subscription
 has reached the whole cluster (nats-server#1142).
+
+Threads: node only.
 """
 
 from collections import Counter
@@ -434,7 +436,7 @@ class SubscriptionDirectory:
 
     @property
     def was_informed(self) -> bool:
-        """Whether `is_informed` has returned True. Any thread may read this."""
+        """Whether `is_informed` has returned True. Threads: any."""
         return self._is_informed
 
     def is_introduced(self) -> bool:

@@ -13,6 +13,8 @@ connection and drops any message that the service isn't allowed to publish.
 Delivery is at most once: a message is lost if the subscriber stops or is overloaded. Subscribers
 acknowledge messages on arrival, so a publisher never waits for handlers. Nodes without a matching
 subscription receive no messages.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -226,7 +228,7 @@ class MessageBus:
 
     @property
     def is_prepared(self) -> bool:
-        """Whether `forward_event` can be called without `prepare`. Any thread may read this."""
+        """Whether `forward_event` can be called without `prepare`. Threads: any."""
         return self._directory.was_informed
 
     async def prepare(self, timeout: float) -> None:
@@ -250,7 +252,7 @@ class MessageBus:
         self._sender.send(topic, msgspec.Raw(value), receivers, span, is_republished)
 
     def may_have_subscribers(self, topic: str) -> bool:
-        """Return False if `forward_event` is known to be pointless. Thread-safe."""
+        """Return False if `forward_event` is known to be pointless. Threads: any."""
         return self._directory.cache.get(topic) != ()
 
     def count_receivers(self, topic: str) -> int:
@@ -426,7 +428,7 @@ class MessageBus:
     # Subscribing.
 
     def subscribe(self, *patterns: str, type: Any, group: str) -> MessageReader[Any]:
-        """Return a reader for the messages that match `patterns`."""
+        """Return a reader for the messages that match `patterns`. Threads: any."""
         check_patterns(patterns)
         require_str("group", group)
         subscription = Subscription(f"{READER_PREFIX}{next(self._numbers)}", patterns, group)

@@ -23,6 +23,8 @@ Invariants:
 
 Source: Gray and Cheriton, "Leases: An Efficient Fault-Tolerant Mechanism for Distributed File Cache
 Consistency" (SOSP 1989). Unlike there, writers never wait for leases, so staleness is only bounded.
+
+Threads: any. The records are only changed with `shared_state.lock` held.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ class NearRecord:
 
 
 class NearCache:
-    """The near cache that all buckets of one node share. Thread-safe unless noted otherwise."""
+    """The near cache that all buckets of one node share."""
 
     def __init__(self, kernel: Kernel, watches: KeyWatches) -> None:
         self._kernel = kernel
@@ -237,17 +239,18 @@ class NearCache:
             self._is_update_pending = True
             self._update_soon()
 
-    # Called in the node's thread.
-
     def _subscribe(self) -> None:
-        """Subscribe to the change streams and to the ring."""
+        """Subscribe to the change streams and to the ring. Threads: node only."""
         self._ring = self._kernel.ring.current()[0]
         self._watches.cache = self
         self._kernel.ring.on_change(self._on_ring_change)
         self._kernel.state_machines.on_timeline_replaced(self.clear)
 
     def _update_watches(self) -> None:
-        """Watch the keys that have been cached, and release those that have been dropped."""
+        """Watch the keys that have been cached, and release those that have been dropped.
+
+        Threads: node only.
+        """
         with shared_state.lock:
             self._is_update_pending = False
             changed = self._changed
@@ -266,7 +269,10 @@ class NearCache:
         self.revalidate(changed)
 
     def revalidate(self, names: Iterable[bytes]) -> None:
-        """Determine which owners confirm these keys, after their reports have changed."""
+        """Determine which owners confirm these keys, after their reports have changed.
+
+        Threads: node only.
+        """
         replica_sets = self._kernel.ring.current()[0].replica_sets
         with shared_state.lock:
             for name in names:
@@ -278,7 +284,10 @@ class NearCache:
     def _revalidate_record(
         self, name: bytes, record: NearRecord, replica_sets: Sequence[Sequence[ReplicaOwner]]
     ) -> None:
-        """Give a record the leases that confirm it, or drop it. The caller holds the lock."""
+        """Give a record the leases that confirm it, or drop it. The caller holds the lock.
+
+        Threads: node only.
+        """
         key = self._watches.key(name)
         if any(map(record.is_superseded_by, key.heads.values())):
             self._remove(name, "invalidated")
@@ -298,6 +307,7 @@ class NearCache:
         self._declined.inc(count)
 
     def _on_ring_change(self) -> None:
+        """Threads: node only."""
         before = self._ring.positions
         self._ring = self._kernel.ring.current()[0]
         after = self._ring.positions

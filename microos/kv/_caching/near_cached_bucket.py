@@ -1,4 +1,7 @@
-"""Buckets opened with `near_cache=True`, which read through the node's `NearCache`."""
+"""Buckets opened with `near_cache=True`, which read through the node's `NearCache`.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class NearCachedBucket(RingBucket[T]):
         return record
 
     def _get_cached(self, key: bytes) -> T | None:
-        """Return the cached value, or None if there is none. Thread-safe."""
+        """Return the cached value, or None if there is none."""
         record = self._find(key, None, None)
         if record is None or record.value is None:
             return None

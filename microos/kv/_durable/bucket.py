@@ -1,4 +1,7 @@
-"""Durable buckets, which delegate their operations to the node's `DurableStore`."""
+"""Durable buckets, which delegate their operations to the node's `DurableStore`.
+
+Threads: any. Operations start in their caller's thread, and a bucket's attributes never change.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +109,7 @@ class DurableBucket(Bucket[T]):
         return deadline
 
     async def _declare(self, deadline: float) -> None:
+        """Threads: node only."""
         try:
             await self._store.declare(self.name, deadline)
         except UncertainError as error:
@@ -126,7 +130,10 @@ class DurableBucket(Bucket[T]):
         return max(0.0, deadline - self._clock.now())
 
     async def _has_keys_in_memory(self, deadline: float) -> bool:
-        """Return whether the ring holds any live key in an in-memory bucket of the same name."""
+        """Return whether the ring holds any live key in an in-memory bucket of the same name.
+
+        Threads: node only.
+        """
         after = b""
         while True:
             page = await self._scan_ring(after, deadline)
@@ -140,6 +147,8 @@ class DurableBucket(Bucket[T]):
             after = page.names[-1]
 
     async def _scan_ring(self, after: bytes, deadline: float) -> ScanPage:
+        """Threads: node only."""
+
         def begin(core: StoreCore, now: float) -> int:
             return core.scan(self._prefix, after, deadline=deadline, now=now)
 
@@ -148,6 +157,7 @@ class DurableBucket(Bucket[T]):
         return page
 
     async def _exists_in_ring(self, name: bytes, deadline: float) -> bool:
+        """Threads: node only."""
         slot = slot_of(seed_of(self.name), name.removeprefix(self._prefix))
 
         def begin(core: StoreCore, now: float) -> int:
@@ -158,6 +168,7 @@ class DurableBucket(Bucket[T]):
         return entry is not None and not is_tombstone(entry)
 
     async def _reject_keys_in_memory(self, deadline: float) -> None:
+        """Threads: node only."""
         if self._kernel.ring.current()[0].number and await self._has_keys_in_memory(deadline):
             raise RejectedError(
                 f"bucket {self.name!r} already contains in-memory keys and cannot be opened with "
@@ -169,6 +180,7 @@ class DurableBucket(Bucket[T]):
     async def _read_all(
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> Sequence[bytes | None]:
+        """Threads: node only."""
         with self._span("get" if len(keys) == 1 else "get_many"):
             deadline = await self._begin(wait, writes=False)
             names = [self._prefix + key for key in keys]
@@ -279,6 +291,7 @@ class DurableBucket(Bucket[T]):
         return total
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
+        """Threads: node only."""
         with self._span("scan"):
             deadline = await self._begin(wait, writes=False)
             last = self._prefix + after if after else b""
@@ -287,6 +300,7 @@ class DurableBucket(Bucket[T]):
         return ScanPage(keys, len(keys) < limits.KV_BULK_KEYS)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
+        """Threads: node only."""
         # Ignore errors here. The next read reports them and rechecks the authorization policy.
         with (
             self._kernel.access_control.until_rules_change(),
@@ -304,7 +318,7 @@ class DurableBucket(Bucket[T]):
 
 
 class _DurableUpdateTarget:
-    """Adapts one key to the `UpdateCombiner`, with its entry as state."""
+    """Adapts one key to the `UpdateCombiner`, with its entry as state. Threads: one at a time."""
 
     def __init__(self, store: DurableStore, path: DataPath | None, name: bytes) -> None:
         self._store = store

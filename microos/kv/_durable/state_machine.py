@@ -21,6 +21,8 @@ Invariants:
 - A key is *contended* for a while after an update of it has lost a race. Its increments are then
   turned away, and its updates queue for their turns (`store.py`). An increment can't conflict,
   so a busy counter would otherwise starve every `update` and `expire` of that key.
+
+Threads: node only.
 """
 
 from collections.abc import Iterable
@@ -380,7 +382,10 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         return int(expiry)
 
     def get(self, name: bytes) -> bytes | None:
-        """Return a key's entry with its remaining TTL, or None if the key doesn't exist."""
+        """Return a key's entry with its remaining TTL, or None if the key doesn't exist.
+
+        Threads: any.
+        """
         entry = self._entries.get(name)
         if entry is None:
             return None
@@ -475,11 +480,11 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         """Increases whenever a bucket may have left an engine. It isn't replicated."""
 
     def location_of(self, bucket: str) -> str | None:
-        """Return where a bucket's keys are, or None if its name isn't reserved. Thread-safe."""
+        """Return where a bucket's keys are, or None if its name isn't reserved. Threads: any."""
         return self.external.get(bucket, CLUSTER) if bucket in self.names else None
 
     def can_record(self, bucket: str) -> bool:
-        """Return whether there is room for the location of an external bucket. Thread-safe."""
+        """Return whether there is room for the location of an external bucket. Threads: any."""
         return bucket in self.names or len(self.external) < EXTERNAL_MAX
 
     def execute(

@@ -15,6 +15,8 @@ Other nodes, and all updates of a contended key (`state_machine.py`), read at th
 where they queue for the key's *turn*. The sole purpose of this queue is to reduce contention:
 without it, the nodes closest to the leader would starve the other nodes. It is therefore safe for
 an update to proceed without a turn, or after its turn has expired.
+
+Threads: node only.
 """
 
 from collections import Counter, deque
@@ -270,7 +272,7 @@ class DurableStore:
         return (await self._read_query.query(GetDurableUsage(), deadline)).usage
 
     def member_for_update(self, turn: BeginUpdateTurn) -> NodeId | None:
-        """Return the member at which an update should take its turn. Thread-safe."""
+        """Return the member at which an update should take its turn. Threads: any."""
         log = self._kernel.log
         if turn.is_retry or not log.is_local or turn.name in self.state_machine.contended:
             return log.leader
@@ -283,6 +285,8 @@ class DurableStore:
 
         The read stays on the caller's data path if it can. It moves to the node's thread in order
         to take a turn at this node, or to fail over to another member.
+
+        Threads: any.
         """
         if member == self._kernel.node_id:
             if self._may_peek(turn):
@@ -299,13 +303,16 @@ class DurableStore:
         return await in_node(self._turn_query.query(turn, deadline, prefer=member))
 
     def _may_peek(self, turn: BeginUpdateTurn) -> bool:
-        """Return whether an update can read this node's replica without taking a turn."""
+        """Return whether an update can read this node's replica without taking a turn.
+
+        Threads: any.
+        """
         if turn.is_retry or self._kernel.log.is_stale:
             return False
         return turn.name not in self.state_machine.contended and turn.name not in self._turns
 
     def _is_in_touch_with(self, leader: NodeId) -> bool:
-        """Return whether this node exchanges messages with the leader anyway."""
+        """Return whether this node exchanges messages with the leader anyway. Threads: any."""
         log = self._kernel.log
         return log.is_local or leader == log.followed
 
@@ -426,7 +433,7 @@ class DurableStore:
         self._is_checking_names = False
 
     def is_writable(self, bucket: str) -> bool:
-        """Return whether a write to a bucket needs no preparation. Thread-safe."""
+        """Return whether a write to a bucket needs no preparation. Threads: any."""
         log = self._kernel.log
         if not log.is_ready or self.declared.location_of(bucket) != CLUSTER:
             return False
@@ -666,7 +673,10 @@ class DurableStore:
 
 
 def unmoved_error(bucket: str, location: str, expected: str) -> UnavailableError:
-    """Return the error for a bucket whose keys aren't where this node's settings look for them."""
+    """Return the error for a bucket whose keys aren't where this node's settings look for them.
+
+    Threads: any.
+    """
     move = f"microos kv move {bucket}"
     if location == CLUSTER:
         problem = f"its keys are still in the cluster, not on {expected}"
@@ -721,6 +731,7 @@ class _UpdateTurns:
         self._has_timer = False
 
     def __contains__(self, name: bytes) -> bool:
+        """Threads: any."""
         return name in self._queues
 
     async def take(self, name: bytes) -> None:

@@ -1,4 +1,7 @@
-"""In-memory buckets, which delegate their operations to the node's `StoreDriver`."""
+"""In-memory buckets, which delegate their operations to the node's `StoreDriver`.
+
+Threads: any. Operations start in their caller's thread, and a bucket's attributes never change.
+"""
 
 from __future__ import annotations
 
@@ -365,6 +368,7 @@ class RingBucket(Bucket[T]):
         return counter.value
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
+        """Threads: node only."""
         self._check("kv.read")
         name_prefix = self._prefix + prefix
         after_name = self._prefix + after if after else b""
@@ -379,6 +383,7 @@ class RingBucket(Bucket[T]):
         return ScanPage(keys, page.is_last)
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
+        """Threads: node only."""
         self._check("kv.read")
         slot = slot_of(self._seed, key)
         name = self._prefix + key
@@ -407,7 +412,10 @@ def _group_read_starter(
 
 
 async def find_buckets(driver: StoreDriver, access: Authorizer, deadline: float) -> list[str]:
-    """Return the first names of the in-memory buckets that the current actor may read."""
+    """Return the first names of the in-memory buckets that the current actor may read.
+
+    Threads: node only.
+    """
 
     def scan(after: bytes, core: StoreCore, now: float) -> int:
         return core.scan(b"", after, deadline=deadline, now=now)

@@ -7,6 +7,8 @@
 The node has one coordinator, and so does each of the application's data paths. Under load, the
 operations of one event loop iteration start together, so that their requests share frames. When
 there are only a few, each one is sent immediately.
+
+Threads: one at a time. The node's thread has one coordinator, and so does each data path.
 """
 
 from __future__ import annotations

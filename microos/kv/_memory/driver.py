@@ -8,6 +8,8 @@ polls.
 
 The simulator's `cores` layer runs this driver on its event heap
 (`tests/support/simulator/store_driver.py`).
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -114,7 +116,7 @@ class _FillProgress:
 
 
 class _CoreFactory:
-    """Creates the node's core and those of its data paths.
+    """Creates the node's core and those of its data paths. Threads: any.
 
     They all get the same start time, because replicas use the sender's uptime to measure how long a
     request was in transit.
@@ -354,6 +356,8 @@ class StoreDriver(StoreCoordinator):
     ) -> Awaitable[T]:
         """Call `method(coordinator, *arguments)` with the coordinator of the caller's data path.
 
+        Threads: any.
+
         Args:
             consistency_one: Whether the operation waits for one replica instead of a quorum. The
                 first such operation turns on `synchronizes_clocks`.
@@ -386,6 +390,7 @@ class StoreDriver(StoreCoordinator):
         method: Callable[..., Coroutine[Any, Any, T]],
         arguments: tuple[Any, ...],
     ) -> Coroutine[Any, Any, T]:
+        """Threads: any."""
         if path is None:
             return method(self, *arguments)
         store = path.parts.get(self)
@@ -395,16 +400,18 @@ class StoreDriver(StoreCoordinator):
         return method(store, *arguments)
 
     def _coordinators(self) -> list[StoreCoordinator]:
+        """Threads: any."""
         paths = list(self._kernel.paths.open)
         return [self, *(path.parts[self] for path in paths if self in path.parts)]
 
     def latest_timestamp(self) -> int:
-        """Return the highest timestamp of any core in this process. Thread-safe."""
+        """Return the highest timestamp of any core in this process. Threads: any."""
         cores = (coordinator._core for coordinator in self._coordinators())
         now = self.scheduler.now()
         return max(core.stamps.peek(now) for core in cores if core is not None)
 
     def deadline_after(self, seconds: float) -> float:
+        """Threads: any."""
         return self.scheduler.now() + seconds
 
     def _running_core(self) -> StoreCore:

@@ -9,6 +9,8 @@ others' application code has finished too. A sole owner saves them (`saved_keys.
 
 If most voters are stopping, the last member doesn't get the slots to itself (`ring/next_epoch.py`).
 The handover then ends once it shares them with one stopping node, and therefore has every key.
+
+Threads: node only.
 """
 
 from __future__ import annotations

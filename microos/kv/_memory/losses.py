@@ -8,6 +8,8 @@ data had ever existed. Caches and microos's internal buckets don't count as appl
 owner checks once per second, and again on shutdown, whether it holds application data, and reports
 any change. A loss can therefore go undetected if an owner crashes within a second of storing its
 first key.
+
+Threads: node only.
 """
 
 from contextlib import suppress

@@ -14,6 +14,8 @@ Invariants:
 
 A new table starts as a *draft*, which gets the store's contents in batches, and every change too.
 Its header comes last. If it replaces a bloated table, that one stays in use until then.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -60,7 +62,10 @@ RESERVED_SPACE = 48 * limits.MIB
 
 
 def tables_of(owner: ReplicaOwner, tables: TableDirectory) -> list[str]:
-    """Return the names of one process's tables. If any of them is complete, the first is."""
+    """Return the names of one process's tables. If any of them is complete, the first is.
+
+    Threads: any.
+    """
     return [name for name in tables.names() if name.startswith(_prefix_of(owner))]
 
 

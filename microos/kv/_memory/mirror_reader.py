@@ -3,6 +3,8 @@
 A table that exists has every change that anyone knows of, so reading it is linearizable. That
 stays true while its writer is paused or dead, because nobody else can write until it is removed.
 In any doubt, the caller asks the owner as usual.
+
+Threads: any. The open table is replaced in one step, and each read checks that it is still valid.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ class _OpenMirror(NamedTuple):
 
 
 class MirrorReader:
-    """Serves a client's reads without a request, in whichever thread they are made."""
+    """Serves a client's reads without a request."""
 
     def __init__(self, kernel: Kernel, tables: TableDirectory, durations: SpanDurations) -> None:
         self._kernel = kernel
@@ -112,6 +114,7 @@ class MirrorReader:
         return entries
 
     def _ring_changed(self) -> None:
+        """Threads: node only."""
         owners = list(self._kernel.ring.current()[0].holdings)
         owner = owners[0] if len(owners) == 1 and not self._has_stopped else None
         if owner != self._owner:
@@ -120,7 +123,10 @@ class MirrorReader:
             self._open_at = -inf
 
     async def _run(self) -> None:
-        """Close a withdrawn table even if nothing is read, because that frees its disk space."""
+        """Close a withdrawn table even if nothing is read, because that frees its disk space.
+
+        Threads: node only.
+        """
         clock = self._kernel.runtime.clock
         try:
             while True:
@@ -131,6 +137,7 @@ class MirrorReader:
             self._ring_changed()
 
     def _close_if_withdrawn(self) -> None:
+        """Threads: node only."""
         mirror = self._mirror
         if mirror is not None and not mirror.table.exists():
             self._mirror = None

@@ -4,6 +4,8 @@ It runs a `StoreCore` of its own, which owns no keys. To the replicas it looks l
 with a writer ID of its own, so its versions and ballots never collide with those of the process's
 other cores. Conditional writes and increments are still executed by an owner of the key. Only
 reads use the node's own replicas directly.
+
+Threads: one at a time, whichever runs the data path.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ announcement, and the ring starts empty and reports the loss as it does after an
 Keys that no longer fit into memory would kill one process after another, and a process that is
 killed can't say why. So each one records its attempt before it loads anything, and clears the
 record once it has survived. After `ATTEMPTS_MAX` deaths in a row, the keys are given up.
+
+Threads: node only.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Updates from different nodes are serialized at the key's coordinator. The coordinator queues each
 update's read behind earlier updates. After serving the read, it delays other conditional writes to
 the key until the corresponding write arrives (`ring/conditional_write.py`).
+
+Threads: one at a time, whichever runs the update's data path.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ watched key. This ensures that no change is missed, without rereading unchanged 
 The near cache (`_caching/near_cache.py`) also needs to know that a key has not changed. A poll
 that leaves nothing unreported proves this up to the time at which the poll was sent, and so renews
 the stream's *lease*.
+
+Threads: node only.
 """
 
 from __future__ import annotations

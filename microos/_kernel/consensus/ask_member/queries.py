@@ -10,6 +10,8 @@ commands that clients and observers receive. These nodes modify such a state mac
 its own state is current, for example because its disk is full, also forwards its queries to other
 members. A query can opt out of the barrier with `tolerates_lag`, and is then responsible for
 its own consistency.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -117,7 +119,7 @@ class MemberQuery(Generic[Q, R]):
         return response
 
     async def ask_once(self, calls: CallDriver, request: Q, member: NodeId, until: float) -> R:
-        """Send a query to one other member, from the node's thread or from a data path."""
+        """Send a query to one other member, with the caller's own driver. Threads: any."""
         flags = LONG_POLL if self._wait else 0
         reply = await calls.attempt(member, self._endpoint, encode(request), until, flags=flags)
         return self._decode_response(reply.body)

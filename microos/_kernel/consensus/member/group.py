@@ -3,6 +3,8 @@
 recovered log ─▶ Raft core ─▶ RaftDriver ◀─▶ SessionManager
                                   ▲
                                   └─ AutopilotDriver (chooses the voters, on the leader)
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -223,12 +225,12 @@ class MemberGroup:
 
     @property
     def leader(self) -> NodeId | None:
-        """The current leader's ID, or None if it is unknown."""
+        """The current leader's ID, or None if it is unknown. Threads: any."""
         return self._requests.leader
 
     @property
     def storage(self) -> StorageStatus:
-        """Whether this node's disk is writable, full or failed."""
+        """Whether this node's disk is writable, full or failed. Threads: any."""
         return self.consensus.storage.status
 
     def disk_latency(self, since: float) -> tuple[float, float]:

@@ -3,6 +3,8 @@
 Raft can silently drop both commands and reads, so they are retried periodically until their
 deadline, and immediately after a leader change. The driver (`driver.py`) reports their outcomes
 after each turn.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -180,7 +182,7 @@ class RaftRequests:
     # The `LogAccess` interface, used by sessions.
 
     def post(self, batch: CommandBatch) -> Callable[[], None]:
-        """See `LogAccess.post`."""
+        """See `LogAccess.post`. Threads: any."""
         pending = PendingCommands(
             batch.commands,
             batch.deadline,
@@ -221,12 +223,12 @@ class RaftRequests:
 
     @property
     def leader(self) -> NodeId | None:
-        """The current leader's ID, or None if it is unknown."""
+        """The current leader's ID, or None if it is unknown. Threads: any."""
         return self._raft.leader
 
     @property
     def election_timeout(self) -> float:
-        """The maximum election timeout in seconds, which grows with fsync latency."""
+        """The maximum election timeout in seconds, which grows with fsync latency. Threads: any."""
         return self._raft.election_timeout
 
     @property

@@ -1,4 +1,7 @@
-"""The unit in which commands travel from their sender (`sender.py`) to the Raft group."""
+"""The unit in which commands travel from their sender (`sender.py`) to the Raft group.
+
+Threads: one at a time, in the sender's thread.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +35,18 @@ class CommandBatch(msgspec.Struct, eq=False):
     done: Callable[[CommandBatch, BatchOutcome], None]
 
     def finish(self, outcome: BatchOutcome) -> None:
-        """Report the outcome, from the sender's thread."""
+        """Report the outcome."""
         self.done(self, outcome)
 
     def finish_from_node(self, outcome: BatchOutcome) -> None:
-        """Report the outcome, from the node's thread."""
+        """Report the outcome to the sender. Threads: node only."""
         if self.is_on_path:
             self.calls.scheduler.call_threadsafe(partial(self.done, self, outcome))
         else:
             self.done(self, outcome)
 
     def call_in_node(self, function: Callable[[], object]) -> None:
-        """Run a function in the node's thread, from the sender's thread. Order is preserved."""
+        """Run a function in the node's thread. Order is preserved."""
         if self.is_on_path:
             self.calls.scheduler.call_in_node(function)
         else:

@@ -46,6 +46,8 @@ silently dropped connection is replaced while most of the lease remains
 (`_kernel/net/resumption.py`).
 
 Source: Ongaro, dissertation §6.3; Burrows, "The Chubby lock service" (OSDI 2006) §2.8.
+
+Threads: node only.
 """
 
 from collections.abc import Callable, Collection
@@ -210,7 +212,7 @@ class SessionManager:
         raise NoQuorumError(f"timed out opening a session: {self._consensus.reason()}")
 
     def peek(self, ttl: float) -> NodeSession | None:
-        """Return the session that `get` would, or None if that might have to wait. Thread-safe."""
+        """Return the session that `get` would, or None if that might have to wait. Threads: any."""
         session = self._own.get((max(ttl, self._timeouts.ttl_min), "plain"))
         return None if session is None or session.peek_lost() else session
 
@@ -303,10 +305,14 @@ class SessionManager:
 
     @property
     def _timeouts(self) -> DerivedTimeouts:
+        """Threads: any."""
         return DerivedTimeouts(self._consensus.election_timeout)  # It grows with fsync latency.
 
     def sender_on(self, path: DataPath | None) -> CommandSender:
-        """Return the sender of a data path, or that of the node's thread if `path` is None."""
+        """Return the sender of a data path, or that of the node's thread if `path` is None.
+
+        Threads: any.
+        """
         if path is None:
             return self.sender
         sender: CommandSender | None = path.parts.get(self)
@@ -321,6 +327,7 @@ class SessionManager:
         return min((each.ttl for each in self._own.values() if each.has_leases), default=inf)
 
     def _create_sender(self, calls: CallDriver, *, is_on_path: bool) -> CommandSender:
+        """Threads: any."""
         return CommandSender(
             calls,
             self._registry,

@@ -1,6 +1,8 @@
 """The leader's side of sessions: acknowledges keep-alives and expires unrenewed sessions.
 
 See `driver.py` for the session owner's side and for the rules that make leases safe.
+
+Threads: node only.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ While others are in flight, the commands of one event loop iteration form a batc
 
 A sender only enforces the deadlines of queued commands. Those of a batch are up to the group,
 because only the group knows whether the commands were sent and may therefore still commit.
+
+Threads: one at a time. Each data path has its own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The local state of a session: its validity and its sequence numbers (see `driver.py`)."""
+"""The local state of a session: its validity and its sequence numbers (see `driver.py`).
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ LAG_MAX = limits.SESSION_WINDOW - limits.SESSION_STRAGGLERS_MAX
 
 
 def abandoned_error() -> NoQuorumError:
-    """Return the error for a command whose session was opened in a replaced timeline."""
+    """Return the error for a command whose session was opened in a replaced timeline.
+
+    Threads: any.
+    """
     return NoQuorumError(
         "the command was not sent: the cluster's history was replaced, which ended the command's "
         "session; try again",
@@ -69,7 +75,7 @@ class NodeSession:
 
     @property
     def gives_up_at(self) -> float:
-        """When the session is lost unless it is renewed, on the node's clock."""
+        """When the session is lost unless it is renewed, on the node's clock. Threads: any."""
         if self._suspended is None:
             return self.deadline
         return self.deadline + max(0.0, self._suspended() - self._suspended_before)
@@ -90,7 +96,7 @@ class NodeSession:
         return self._ended
 
     def peek_lost(self) -> str:
-        """Like `lost`, but thread-safe, because it never runs the `on_lost` callbacks."""
+        """Like `lost`, but it never runs the `on_lost` callbacks. Threads: any."""
         return self._ended or ("expired" if self._now() >= self.gives_up_at else "")
 
     def renew(self, deadline: float, suspended_before: float = 0.0) -> None:
@@ -134,20 +140,21 @@ class NodeSession:
         """Whether a full TTL has passed since a lock last used the session."""
         return not self._on_lost and self._now() >= self.released_at + self.ttl
 
-    # Sequence numbers, which provide exactly-once semantics for commands. These are thread-safe,
-    # because the senders of all data paths share a session.
+    # Sequence numbers, which provide exactly-once semantics for commands. The senders of all data
+    # paths share a session, so `shared_state.lock` guards them.
 
     @property
     def in_flight(self) -> int:
+        """Threads: any."""
         return len(self._open)
 
     @property
     def last_sequence(self) -> int:
-        """The most recently allocated sequence number."""
+        """The most recently allocated sequence number. Threads: any."""
         return self._sequence
 
     def begin(self) -> int:
-        """Allocate the next sequence number."""
+        """Allocate the next sequence number. Threads: any."""
         with shared_state.lock:
             self._sequence += 1
             self._open.add(self._sequence)
@@ -159,6 +166,7 @@ class NodeSession:
             return self._sequence
 
     def _add_straggler(self, sequence: int) -> None:
+        """Threads: any."""
         if len(self._stragglers) == limits.SESSION_STRAGGLERS_MAX:
             # This takes sequence numbers that nobody will finish, because an exception from a
             # signal handler has interrupted their senders.
@@ -167,18 +175,24 @@ class NodeSession:
         self._open.remove(sequence)
 
     def finish(self, sequence: int) -> None:
-        """Record that nobody is waiting for the result of a command anymore."""
+        """Record that nobody is waiting for the result of a command anymore. Threads: any."""
         with shared_state.lock:
             self._open.discard(sequence)
             self._stragglers.discard(sequence)
 
     @property
     def acknowledged(self) -> int:
-        """The sequence number up to which all commands have finished, except the stragglers."""
+        """The sequence number up to which all commands have finished, except the stragglers.
+
+        Threads: any.
+        """
         return self.acknowledgement()[0]
 
     def acknowledgement(self) -> tuple[int, tuple[int, ...]]:
-        """Return `acknowledged` and the stragglers, which tell the log what it can discard."""
+        """Return `acknowledged` and the stragglers, which tell the log what it can discard.
+
+        Threads: any.
+        """
         with shared_state.lock:
             oldest_open = next(iter(self._open), self._sequence + 1)
             return oldest_open - 1, tuple(self._stragglers)

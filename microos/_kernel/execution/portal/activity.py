@@ -4,6 +4,8 @@ Cancelling the node task that started such code doesn't stop the code immediatel
 cancelled at all, and an asyncio task only stops once its event loop processes the cancellation.
 Adapters therefore notify the current `Activity` when the code has actually finished, and
 `LoopMonitor` checks whether the application's event loop is still running callbacks.
+
+Threads: node only.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 FastAPI runs a `def` dependency and its route as separate jobs, in a pool of 40 threads. If those
 were all waiting for a lock, the request that holds it could never get one for its route.
+
+Threads: application only.
 """
 
 from __future__ import annotations

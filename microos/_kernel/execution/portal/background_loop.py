@@ -2,6 +2,8 @@
 
 A Django project may declare `async def` handlers and tasks, but has no event loop under WSGI, and
 no lifespan in which to open a node under ASGI.
+
+Threads: any.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@
 
 A node with a blocked event loop can't respond to probes, so its peers declare it dead after a few
 seconds. A process that gets no CPU has a stale heartbeat too, but its watchdog doesn't run either.
+
+Threads: node only.
 """
 
 from __future__ import annotations
@@ -101,7 +103,10 @@ class BlockedLoopDetector:
         return cpu_time() + self._loop.blocked_seconds
 
     def _monitor(self, loop_thread_id: int, ended: threading.Event) -> None:
-        """Record which handler is blocking the loop. Runs in the watchdog thread."""
+        """Record which handler is blocking the loop.
+
+        Threads: any. It runs in the watchdog's.
+        """
         while not ended.wait(POLL_INTERVAL):
             if time.monotonic() - self._beat > HEARTBEAT_INTERVAL + POLL_INTERVAL:
                 self._loop.blocked_seconds += POLL_INTERVAL
@@ -112,7 +117,10 @@ class BlockedLoopDetector:
                         self._culprit = self._handler_in(frame) or self._culprit
 
     def _handler_in(self, frame: FrameType) -> tuple[str, str] | None:
-        """Return the name and current line of the handler on this frame's stack, if any."""
+        """Return the name and current line of the handler on this frame's stack, if any.
+
+        Threads: any. It runs in the watchdog's.
+        """
         for outer, line in walk_stack(frame):
             if outer.f_code in self._handlers:
                 return self._handlers[outer.f_code], f"{outer.f_code.co_filename}:{line}"

@@ -4,6 +4,8 @@
         await node.kv.bucket("carts").put("ann", ["book"])
 
 Handlers run in the application's event loop, so they can use asyncio libraries.
+
+Threads: application only.
 """
 
 from __future__ import annotations
@@ -62,6 +64,8 @@ abort a graceful shutdown, or data could be lost.
 class LoopMailbox:
     """Queues functions for an event loop, waking it only once per batch.
 
+    Threads: any. Others append to a deque, which only the loop empties.
+
     Args:
         wake: A function that schedules a callback in the event loop.
     """
@@ -72,7 +76,7 @@ class LoopMailbox:
         self._is_woken = False
 
     def post(self, function: Callable[[], object]) -> None:
-        """Schedule a function, which must not raise. Thread-safe."""
+        """Schedule a function, which must not raise."""
         self._waiting.append(function)
         if not self._is_woken:
             self._is_woken = True
@@ -82,6 +86,8 @@ class LoopMailbox:
         """Like `post`, but let the node's other runnable tasks add to the batch first.
 
         A wakeup releases the GIL, so the event loop would otherwise take each function on its own.
+
+        Threads: node only.
         """
         self._waiting.append(function)
         if not self._is_woken:
@@ -97,7 +103,10 @@ class LoopMailbox:
 
 
 def wake(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
-    """Schedule a function in an event loop, or call it directly if the loop is closed."""
+    """Schedule a function in an event loop, or call it directly if the loop is closed.
+
+    Threads: any.
+    """
     try:
         loop.call_soon_threadsafe(function)
     except RuntimeError:
@@ -165,13 +174,12 @@ class AsyncioFrontEnd(FrontEnd):
         if isinstance(loop, asyncio.SelectorEventLoop):
             forks.close_in_children(loop, _unshare)
 
-    # Called by the application.
-
     def owns_running_loop(self) -> bool:
+        """Threads: any."""
         return asyncio._get_running_loop() is self.loop
 
     def wrap(self, handle: Any) -> Any:
-        """Return a proxy for a handle, if it needs one."""
+        """Return a proxy for a handle, if it needs one. Threads: any."""
         if not handle._needs_proxy:
             return handle
         if hasattr(handle, "__anext__"):
@@ -215,7 +223,10 @@ class AsyncioFrontEnd(FrontEnd):
     def send(
         self, coroutine: Coroutine[Any, Any, Any]
     ) -> tuple[PortalRequest, asyncio.Future[None]]:
-        """Start a coroutine in the node's thread. Return the request and a completion future."""
+        """Start a coroutine in the node's thread. Return the request and a completion future.
+
+        Threads: any.
+        """
         loop = asyncio.get_running_loop()
         # Other loops, such as those of `async_to_sync`, may use the node too. Its callbacks still
         # run in our own loop, though, so they would hang if that one had stopped.
@@ -237,18 +248,21 @@ class AsyncioFrontEnd(FrontEnd):
         """Run a short function in the node's thread, blocking the event loop until it returns."""
         return self._threads.run_now(function)
 
-    # Called by the node.
-
     def ping(self, respond: Callable[[], None]) -> None:
+        """Threads: node only."""
         self._mailbox.post(partial(self._portal.post, respond))
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
+        """Threads: node only."""
+
         async def run() -> Any:
+            """Threads: application only."""
             return function()
 
         return await self.adapt(run)()
 
     def discard(self, error: BaseException) -> None:
+        """Threads: node only."""
         # The detour through the node's loop gives the caller time to let go of the error.
         release = partial(release_all, [error])
         trio.lowlevel.current_trio_token().run_sync_soon(self._mailbox.post, release)
@@ -260,6 +274,8 @@ class AsyncioFrontEnd(FrontEnd):
 
         The result is called in the node's thread. The keyword arguments belong to the interface of
         all front ends, and make no difference to this one.
+
+        Threads: node only.
         """
 
         async def run(*arguments: Any) -> Any:
@@ -296,6 +312,7 @@ def run_beside_asyncio(
     outcome = Future[T]()
 
     def run_node(loop: asyncio.AbstractEventLoop) -> None:
+        """Threads: node only."""
         try:
             value = trio.run(serve, lambda portal, threads: AsyncioFrontEnd(portal, loop, threads))
             outcome.set_result(value)
@@ -343,9 +360,8 @@ class _AsyncioCall:
         self._is_cancelled_by_application = False
         """Whether someone else has cancelled the task, or a signal handler has exited from it."""
 
-    # Called in the application's event loop.
-
     def start(self) -> None:
+        """Threads: any."""
         if self.loop.is_closed():
             self._portal.post(self._finish)
             return
@@ -375,6 +391,7 @@ class _AsyncioCall:
             self._portal.post(self._finish)
 
     def cancel(self) -> None:
+        """Threads: any."""
         if self.loop.is_closed():
             self._portal.post(self._finish)
         elif self._task is not None:
@@ -393,16 +410,15 @@ class _AsyncioCall:
         except asyncio.CancelledError as cancellation:
             release_frames(cancellation)
 
-    # Called in the node's thread.
-
     def _finish(self) -> None:
+        """Threads: node only."""
         self.ended.set()
         if self._activity is not None:
             self._activity.was_interrupted |= self._is_cancelled_by_application
             self._activity.end(self)
 
     def result(self) -> Any:
-        """Return the function's result, or raise its exception."""
+        """Return the function's result, or raise its exception. Threads: node only."""
         try:
             if self._task is None:
                 raise callback_failure(self.loop, asyncio.CancelledError())
@@ -416,7 +432,7 @@ class _AsyncioCall:
 
 
 def callback_failure(loop: asyncio.AbstractEventLoop, error: BaseException) -> RuntimeError:
-    """Return the failure to report for a `BaseException` from application code.
+    """Return the failure to report for a `BaseException` from application code. Threads: any.
 
     A `sys.exit` call in a handler must not stop the event loop. An exception from a signal handler
     must, so it is raised again from a callback of its own.
@@ -440,6 +456,7 @@ def came_from_signal_handler(error: BaseException) -> bool:
 
 
 def _resolve(future: asyncio.Future[None]) -> None:
+    """Threads: any."""
     if not (future.done() or future.get_loop().is_closed()):
         future.set_result(None)
 
@@ -496,11 +513,12 @@ class AsyncioBlock(HeldBlock):
         """Start entering the context manager, and have its progress reported in `loop`."""
         mailbox = LoopMailbox(partial(wake, loop))
 
-        # These two are called in the node's thread.
         def post_entered(value: Any, end: Callable[[], None]) -> None:
+            """Threads: node only."""
             mailbox.post(partial(self._on_entered, value, end))
 
         def post_ended() -> None:
+            """Threads: node only."""
             mailbox.post(self._on_ended)
 
         return self._start(post_entered, post_ended)

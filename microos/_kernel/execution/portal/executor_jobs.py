@@ -5,6 +5,8 @@ any lease that the task holds must be kept until the thread finishes. asyncio ha
 accessing the underlying executor job, but the awaited future has a callback that propagates
 cancellation and holds a reference to the job. This callback is removed when the future is
 cancelled, so jobs must be recorded before cancellation.
+
+Threads: application only, in the event loop of the task.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ T = TypeVar("T")
 
 
 class ExecutorJobs:
-    """Tracks the executor jobs that an asyncio task awaits. Only use it in that task's loop."""
+    """Tracks the executor jobs that an asyncio task awaits."""
 
     def __init__(self, activity: Activity) -> None:
         self._activity = activity
@@ -102,7 +104,7 @@ class ExecutorJobs:
 
     @property
     def has_abandoned(self) -> bool:
-        """Whether an abandoned job is still running. Any thread may ask."""
+        """Whether an abandoned job is still running. Threads: any."""
         jobs = self._jobs.copy()
         return any(waiter.cancelled() and not job.done() for waiter, job in jobs.items())
 

@@ -1,4 +1,7 @@
-"""The ways in which one node and its application reach each other."""
+"""The ways in which one node and its application reach each other.
+
+Threads: any.
+"""
 
 from __future__ import annotations
 

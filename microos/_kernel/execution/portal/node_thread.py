@@ -1,4 +1,7 @@
-"""Runs a node in a dedicated thread, for applications that don't use trio."""
+"""Runs a node in a dedicated thread, for applications that don't use trio.
+
+Threads: node only.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ IDLE_INTERVAL = 4.0
 
 
 def check_system() -> None:
-    """Check that a node can run in this process.
+    """Check that a node can run in this process. Threads: any.
 
     Raises:
         SettingsError: If a library such as gevent has monkey-patched away trio's I/O selector.
@@ -45,6 +48,8 @@ class UnfreezableClock(trio.abc.Clock):
 
     freezegun replaces `perf_counter` in every module and for every thread. With trio's own clock,
     none of the node's timers would fire, so the test would wait for the node forever.
+
+    Threads: any.
     """
 
     def __init__(self) -> None:
@@ -106,14 +111,14 @@ class NodeThread:
             await run_block(self._manager, enter, Activity())
 
     def cancel(self) -> None:
-        """Cancel the node's context manager. Call this from another thread."""
+        """Cancel the node's context manager. Threads: application only."""
         self._has_begun.wait()
         if self._token is not None:
             with suppress(trio.RunFinishedError):  # The node's event loop has already exited.
                 self._token.run_sync_soon(self._scope.cancel)
 
     def result(self) -> None:
-        """Join the thread, and re-raise its exception if it failed."""
+        """Join the thread, and re-raise its exception if it failed. Threads: application only."""
         self._thread.join()
         if self._error is not None:
             raise self._error
@@ -136,6 +141,7 @@ async def _stop_with_main_thread(end: Callable[[], None]) -> None:
 
 
 def _announce_exit() -> None:
+    """Threads: any."""
     for exiting, token in _exit_events.copy().items():
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(exiting.set)

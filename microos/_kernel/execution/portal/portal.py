@@ -10,6 +10,9 @@ The portal doesn't limit the number of requests in flight. Every request has an 
 thread waiting for its result. Some requests, such as watches, block indefinitely, so a limit here
 could cause a deadlock by holding back the very requests that would let them complete. Limits are
 instead enforced inside the node, where each request's deadline is known.
+
+Threads: any. Nothing takes a lock: the inbox is a deque, and a request's result is only read after
+`done` has been called.
 """
 
 from __future__ import annotations
@@ -74,7 +77,7 @@ class PortalRequest:
         self._state = NEW
 
     async def run(self, scope: trio.CancelScope) -> None:
-        """Run the coroutine in the current task, which `scope` can cancel."""
+        """Run the coroutine in the current task, which `scope` can cancel. Threads: node only."""
         if self._state is not NEW:
             return
         self._state = RUNNING
@@ -103,7 +106,7 @@ class PortalRequest:
         self._done()
 
     def cancel(self) -> None:
-        """Cancel the request. Thread-safe."""
+        """Cancel the request."""
         self._portal.post(self._cancel)
 
     def cancel_here(self) -> None:
@@ -114,6 +117,7 @@ class PortalRequest:
             self.cancel()
 
     def _cancel(self) -> None:
+        """Threads: node only."""
         if self._scope is not None:
             self._state = CANCELLED  # Overwritten if the coroutine completes anyway.
             self._scope.cancel()
@@ -191,8 +195,6 @@ class Portal:
         """The pipe that wakes the node's thread. Both ends are -1 until `_run` has started."""
         self._cleanups: OrderedSet[trio.CancelScope] | None = OrderedSet()
         """The cancel scopes of pending `wait_for_cleanup` calls; None after `abandon_cleanups`."""
-
-    # Called from other threads.
 
     def send(
         self, coroutine: Coroutine[Any, Any, Any], done: Callable[[], object]
@@ -282,14 +284,13 @@ class Portal:
                 with suppress(trio.RunFinishedError):
                     self._token.run_sync_soon(item)
 
-    # Called in the node's thread.
-
     def _begin(self) -> None:
+        """Threads: node only."""
         if not self.spawn(self._run):
             self.close()
 
     async def _run(self) -> None:
-        """Run requests until cancelled."""
+        """Run requests until cancelled. Threads: node only."""
         self._pipe_reader, self._pipe_writer = os.pipe()
         # Defer closing the pipe until garbage collection. Otherwise, another thread could write to
         # the file descriptor after it had been reused.
@@ -307,7 +308,10 @@ class Portal:
                 request.reject()  # The pool may have stopped before starting it.
 
     async def wait_for_cleanup(self, ended: trio.Event, timeout: float) -> None:
-        """Wait for cancelled application code to finish, even if this task is cancelled too."""
+        """Wait for cancelled application code to finish, even if this task is cancelled too.
+
+        Threads: node only.
+        """
         cleanups = self._cleanups
         if cleanups is not None:
             with trio.move_on_after(timeout, shield=True) as scope:
@@ -316,7 +320,10 @@ class Portal:
             del cleanups[scope]
 
     def abandon_cleanups(self) -> None:
-        """Stop waiting for cancelled application code, because the grace period is over."""
+        """Stop waiting for cancelled application code, because the grace period is over.
+
+        Threads: node only.
+        """
         for scope in self._cleanups or ():
             scope.cancel()
         self._cleanups = None
@@ -327,6 +334,7 @@ class Portal:
         return len(self._inbox)
 
     def _start_batch(self, workers: TaskPool) -> None:
+        """Threads: node only."""
         os.read(self._pipe_reader, 64)
         # Reset the flag before draining the inbox, so that any item posted from now on triggers
         # another wakeup.

@@ -7,6 +7,8 @@
 A proxy exposes the attributes and methods of its handle (`_kernel/execution/handle.py`), so every
 feature has the same interface in every front end. Only the way of waiting for a result differs:
 `AsyncioFrontEnd` returns an awaitable, while `BlockingFrontEnd` blocks the calling thread.
+
+Threads: any. A proxy only caches wrappers, so it does no harm if two threads create the same one.
 """
 
 from __future__ import annotations
@@ -324,6 +326,8 @@ runs in the node's thread once the context manager has exited.
 class HeldBlock:
     """Keeps one of the node's context managers open while the application's `with` block runs.
 
+    Threads: application only.
+
     Args:
         convert: Converts the result of `__aenter__` for use by the application.
         abort: Called with the result of `__aenter__` if the application is interrupted while
@@ -359,12 +363,15 @@ class HeldBlock:
 async def run_block(manager: Any, entered: OnEntered, block: Activity) -> None:
     """Enter one of the node's context managers, and keep it open until asked to exit.
 
+    Threads: node only.
+
     Args:
         block: Tracks the application's `with` block.
     """
     token = trio.lowlevel.current_trio_token()
 
     def end() -> None:
+        """Threads: any."""
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(block.end, end)
 
@@ -379,6 +386,7 @@ def block_starter(handle: Handle, portal: Portal) -> StartBlock:
     """Return a function that enters a handle's context manager in the node's thread."""
 
     async def run(entered: OnEntered) -> None:
+        """Threads: node only."""
         # Losing a lock exits its context manager while the application is still in the block. The
         # current activity tells the lock when the block has really ended.
         with Activity() as block:

@@ -5,6 +5,8 @@
 
 `def` handlers run in worker threads, so they always use this front end, even in asyncio and trio
 applications.
+
+Threads: application only.
 """
 
 from __future__ import annotations
@@ -77,6 +79,7 @@ ThreadDispatcher = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 def _worker_threads(count: float) -> ThreadDispatcher:
+    """Threads: node only."""
     limiter = trio.CapacityLimiter(count)
     return partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=limiter)
 
@@ -97,7 +100,7 @@ class Interruptible(Protocol):
 
 
 class _ThreadJob:
-    """An application function that runs in a worker thread."""
+    """An application function that runs in a worker thread. Threads: node only."""
 
     def __init__(self) -> None:
         self.requests: OrderedSet[Interruptible] = OrderedSet()
@@ -116,7 +119,7 @@ class _ThreadJob:
             self._activity.submit(self)
 
     def run(self, function: Callable[[], Any]) -> Any:
-        """Run the function. Called in the worker thread."""
+        """Run the function. Threads: application only."""
         # This can race with `abandon`. Each thread sets its own flag before reading the other's, so
         # at least one of them sees both flags set.
         self._is_running = True
@@ -139,7 +142,7 @@ class _ThreadJob:
             self.on_end.pop()()
 
     def begin(self, request: Interruptible) -> None:
-        """Register an operation started by the function. Called in the worker thread."""
+        """Register an operation started by the function. Threads: application only."""
         self.requests.add(request)
         if self.is_abandoned:
             request.cancel()
@@ -162,13 +165,19 @@ _last_abandoned_job: ContextVar[_ThreadJob | None] = ContextVar("microos_abandon
 
 
 def is_thread_abandoned() -> bool:
-    """Return whether this thread runs a function that has been cancelled or has timed out."""
+    """Return whether this thread runs a function that has been cancelled or has timed out.
+
+    Threads: any.
+    """
     job = current_job.get()
     return job is not None and job.is_abandoned
 
 
 def after_abandoned(function: Callable[[], None]) -> None:
-    """Call `function` once this task's abandoned thread finishes, or now if there is none."""
+    """Call `function` once this task's abandoned thread finishes, or now if there is none.
+
+    Threads: any.
+    """
     job = _last_abandoned_job.get()
     if job is None or job.ended.is_set():
         function()
@@ -177,7 +186,10 @@ def after_abandoned(function: Callable[[], None]) -> None:
 
 
 class _HandlerPool:
-    """Limits how many `def` handlers run concurrently, and detects when all of them are stuck."""
+    """Limits how many `def` handlers run concurrently, and detects when all of them are stuck.
+
+    Threads: node only.
+    """
 
     def __init__(self, threads: int, observe: Callable[[str, object], None]) -> None:
         self._size = threads
@@ -257,13 +269,11 @@ class BlockingFrontEnd(FrontEnd):
         self.is_in_event_loop: Callable[[], bool] = lambda: False
         """Returns whether the current thread is running the application's event loop."""
 
-    # Called by the application.
-
     def owns_running_loop(self) -> bool:
         return False
 
     def wrap(self, handle: Any) -> Any:
-        """Return a proxy for a handle."""
+        """Return a proxy for a handle. Threads: any."""
         if hasattr(handle, "__anext__"):
             return make_proxy(ThreadIteratorProxy, handle, self)
         if hasattr(handle, "__aenter__"):
@@ -310,6 +320,7 @@ class BlockingFrontEnd(FrontEnd):
         decision = allocate_lock()
 
         async def call() -> Any:
+            """Threads: node only."""
             return function() if decision.acquire(blocking=False) else None
 
         try:
@@ -358,7 +369,7 @@ class BlockingFrontEnd(FrontEnd):
         return self.wrap(value) if isinstance(value, Handle) else value
 
     def check_thread(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Reject a request that would deadlock.
+        """Reject a request that would deadlock. Threads: any.
 
         Raises:
             RuntimeError: If called from a trio event loop, such as the node's own.
@@ -370,15 +381,16 @@ class BlockingFrontEnd(FrontEnd):
                 "`microos.open`, or make the call from a worker thread"
             )
 
-    # Called by the node.
-
     def ping(self, respond: Callable[[], None]) -> None:
+        """Threads: node only."""
         respond()  # There is no event loop to ping, and one busy thread doesn't block the others.
 
     async def run_function(self, function: Callable[[], Any]) -> Any:
+        """Threads: node only."""
         return await run_in_thread(function, _no_limit)
 
     def discard(self, error: BaseException) -> None:
+        """Threads: node only."""
         key = object()
         self._cleanups.add(key)
         _release_in_thread(error, partial(self._cleanups.pop, key))
@@ -386,7 +398,7 @@ class BlockingFrontEnd(FrontEnd):
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
     ) -> Callable[..., Awaitable[Any]]:
-        """Return an async function that runs `function` in a worker thread.
+        """Return an async function that runs `function` in a worker thread. Threads: node only.
 
         Raises:
             TypeError: If `function` is an `async def` function.
@@ -433,6 +445,8 @@ def _release_in_thread(error: BaseException, on_done: Callable[[], object] = do_
     """Free an error in a new thread, once the calling task has had time to let go of it.
 
     The handler pool won't do, as all its threads may be waiting for a lock that the error holds.
+
+    Threads: node only.
     """
     release = partial(release_all, [error])
 
@@ -450,7 +464,7 @@ async def run_in_thread(
     dispatch: ThreadDispatcher,
     on_abandoned: Callable[[_ThreadJob], None] = lambda job: None,
 ) -> Any:
-    """Run a function in a worker thread.
+    """Run a function in a worker thread. Threads: node only.
 
     Threads can't be cancelled. Instead, once the calling task is cancelled, any node operation that
     the thread attempts raises an error.
@@ -465,6 +479,7 @@ async def run_in_thread(
     errors: list[Exception] = []
 
     def run() -> Any:
+        """Threads: application only."""
         current_job.set(job)
         try:
             return job.run(partial(_exit_if_forked, function))
@@ -543,9 +558,11 @@ class ThreadBlock(HeldBlock):
         return self._convert(entry.value)
 
     def _report_entered(self, value: Any, end: Callable[[], None]) -> None:
+        """Threads: node only."""
         self._updates.put(_BlockEntry(value, end))
 
     def _report_exited(self) -> None:
+        """Threads: node only."""
         self._updates.put(None)
 
     def _wait_for_entry(self, job: _ThreadJob | None) -> _BlockEntry | None:
