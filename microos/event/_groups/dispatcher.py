@@ -131,7 +131,8 @@ class Dispatcher:
 
         Args:
             interventions: The operators' requests, if they may end a backoff that the core hasn't
-                compared with them yet. Leaving them out otherwise is only an optimization.
+                compared with them yet. Don't pass them after an outcome: a retry request stands
+                until an attempt has counted, so an event that can't start would repeat in a loop.
         """
         core = self._core
         if not self._owner.is_active:

@@ -273,7 +273,8 @@ class LogConsumer(GroupConsumer):
         """Create the group without joining it, or raise the error that would reject a join."""
         group = self._group()
         wanted = self._service, self.declared.patterns
-        # Only an optimization: skip the write if the very same group exists already.
+        # Skip the write if the very same group exists already. A group that has reached its limit
+        # of consumers would reject it, although we add none.
         if group is None or not group.is_push or (group.service, group.patterns) != wanted:
             join = self._join_command(await self._store.end())
             command = msgspec.structs.replace(join, only_reserves=True)
