@@ -14,7 +14,8 @@ position together with its exceptions:
     key         a  b  a  b  a  b  b        pending:  event 3, with its number of attempts
     handled     ✓  ✓  ·  ✓  ·  ✓  ·        lagging:  key a, which is unread after 3
 
-The core does no I/O. Its driver (`subscriber.py`) has three jobs, whose steps may interleave:
+The core does no I/O. Its driver (`log_consumer.py`, which delivers through `dispatcher.py`) has
+three jobs, whose steps may interleave:
 
     read      `next_read`, then `offer` for each event found, then `read_until`
     deliver   `take`, then `handled`, `failed`, `undecodable` or `not_started` for each item
@@ -570,7 +571,8 @@ def _restore(event: PendingEvent, unacked: UnackedEvent, now: float, unix_time: 
         event.retry_at = unacked.retry_at
         event.due = now + min(unacked.retry_at - unix_time, longest)
 
-    # An owner that leaves in an orderly way lists nothing as in flight, so this means a crash.
+    # An owner that leaves in an orderly way lists nothing as in flight. So this one has crashed or
+    # has lost its session, and we can't tell which.
     event.crashes = unacked.crashes + 1 if unacked.is_running else unacked.crashes
     if event.crashes > SUSPECT_CRASHES:
         # It was running in isolation, so it caused the earlier crashes too. Count them as attempts.

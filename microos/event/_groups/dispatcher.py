@@ -8,7 +8,7 @@ takes the events that the core wants started, and sends each of them one of thes
     is for the handler                an attempt (`attempts.py`)   the attempt's outcome
     is not for this handler           nothing                      `handled`
     has no attempts left, or an       a dead letter is published,  `handled`, or `failed` if
-      operator has given up on it       unless it was skipped        we must leave first
+      operator has given up on it       if it needs one              we must leave first
     can't be authorized yet           nothing                      `not_started`
 
 Invariants:
@@ -17,7 +17,8 @@ Invariants:
    counts the event as running until then, and so would never release its partition.
 2. `dispatch` runs after every outcome. Nothing else would start the key's next event, or wake the
    task that commits.
-3. An event is only acknowledged once its dead letter is stored. Otherwise, a crash would lose it.
+3. An event that we give up on is only acknowledged once its dead letter is stored, or it would be
+   lost. It needs none if an operator has skipped it, or if it is a dead letter itself.
 
 Threads: node only.
 """

@@ -26,8 +26,9 @@ commit mentions it, so the process dies without counting it. The next owner of t
 the same way, and so on forever. Committing every attempt first would be too slow, and would still
 blame all events that happened to run at the time. So we escalate, at a growing cost in throughput:
 
-1. After a crash, the events that may have caused it use write-ahead: we commit them as in flight,
-   and only then start them. If the process dies again, the next owner knows what was running.
+1. After a crash, the likeliest causes use write-ahead (`ConsumerCore._accept` chooses them): we
+   commit them as in flight, and only then start them. If the process dies again, the next owner
+   knows what was running.
 2. An event that was in flight during two crashes is a suspect, and runs in isolation: the consumer
    lets its other events finish, and starts none until the suspect has finished.
 3. An event that was in flight during a third crash ran alone, so it is the poison event. It becomes
@@ -38,8 +39,9 @@ Invariants
 
 1. An event is in at most one collection, and in none while it runs. Otherwise, it would run twice.
 2. An event that needs write-ahead doesn't start before `committed`, or its crash leaves no trace.
-3. No other delivery runs beside a suspect, and an event with one or two crashes gets another
-   attempt even if it has none left. Otherwise, healthy events would become dead letters too.
+3. This consumer runs no other delivery beside a suspect, and an event with one or two crashes gets
+   another attempt even if it has none left. Otherwise, healthy events would become dead letters
+   too. The node's other consumers keep running, and only hold back their own suspects.
 4. No event of a revoked partition starts, or the partition might never become idle. `take` drops
    such an event, but it stays pending, so the commit leaves it to the next owner.
 

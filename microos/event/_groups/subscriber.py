@@ -49,7 +49,7 @@ Invariants
    still finishes leaving. Our replica of the group may list partitions that we have released
    meanwhile, and we would take them up again alongside their new owner.
 5. A consumer only joins, and only stays, if it may read the topics that it names. With wildcards,
-   the dispatcher checks each event instead.
+   the dispatcher checks each event instead. For a webhook, only the recipient's rights count.
 
 Threads: node only. The handlers run elsewhere, and `attempts.py` brings their outcomes back.
 """
