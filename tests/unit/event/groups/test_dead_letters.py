@@ -176,6 +176,27 @@ def test_an_event_can_be_skipped_after_its_dead_letter_was_rejected() -> None:
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
 
 
+def test_a_consumer_that_stops_leaves_a_rejected_dead_letter_to_the_next_one() -> None:
+    mailer = Mailer(1, {1: 1000})
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events = cluster[0].events
+        await events.retention(quotas={"order.placed.dlq": 1})
+        await events.topic("order.placed").publish_many([1, 2], keys=["a", "a"])
+        await cluster.sleep(2.0)
+        assert len(await events.failing("mailer")) == 1
+
+        await cluster.stop(2)
+        await events.retention(quotas={"order.placed.dlq": 0})
+        cluster.restart(2)
+        await cluster.wait_until(lambda: mailer.handled == [2], 30.0)
+        await cluster.sleep(2.0)
+        assert [letter.value for letter in await events.dead_letters("mailer")] == [1]
+
+    run_cluster(scenario, 3, services=lambda number: [mailer.service] * (number == 2))
+
+
 def test_a_node_that_has_yet_to_learn_of_a_group_retries_none_of_its_skipped_letters() -> None:
     mailer = Mailer(1, {1: 1})
 

@@ -351,6 +351,24 @@ def test_consumer_that_cannot_reach_the_store_gives_up_its_partitions() -> None:
     run_cluster(scenario, 3, settings=SETTINGS, services=members(group))
 
 
+@pytest.mark.sim
+def test_consumer_whose_store_hangs_while_it_takes_over_gives_up_its_partitions() -> None:
+    group = Group("mailer", 0, 1, 2)
+
+    async def hang(*arguments: Any, **options: Any) -> Any:
+        await trio.sleep_forever()
+
+    async def scenario(cluster: Cluster) -> None:
+        await settled(cluster, group)
+        store: Any = cluster[1].events._store
+        store.end = hang  # The successors of a crashed consumer ask for the end of the log.
+        cluster.crash(2)
+        await cluster.sleep(2 * HANDOVER)
+        assert await consumers(cluster, 0) == {cluster[0].name}
+
+    run_cluster(scenario, 3, settings=SETTINGS, services=members(group))
+
+
 @pytest.mark.guarantee("durable-events", "Retries and dead letters")
 async def test_event_that_times_out_waiting_for_a_thread_uses_no_attempt() -> None:
     mailer, released, handled = Service("mailer"), threading.Event(), threading.Event()
