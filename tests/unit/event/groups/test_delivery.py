@@ -103,6 +103,30 @@ def test_reads_do_not_visit_partitions_that_share_a_position() -> None:
     assert core._buffer._unshared == {}
 
 
+def test_a_new_event_does_not_overtake_one_that_its_key_had_no_room_for() -> None:
+    core = core_with_all_partitions()
+    skipped = limits.EVENTS_PENDING_PER_KEY + 1
+    log = [StoredEvent(position, 1, b"") for position in range(1, skipped + 2)]
+
+    def read(end: int) -> None:
+        next_read = core.next_read()
+        assert next_read is not None
+        after, _ = next_read
+        for stored in log[after:end]:
+            core.offer(stored)
+        core.read_until(end)
+
+    # The last event arrives when there is room for one, which is too little to go back for.
+    read(skipped)
+    handled = []
+    while items := core.take(0.0):
+        [item] = items
+        handled.append(item.stored)
+        core.handled(item.stored)
+        read(len(log))
+    assert handled == log
+
+
 def test_an_inherited_backoff_is_bounded_whatever_the_clocks_say() -> None:
     core = ConsumerCore(attempts=9)
     progress = PartitionProgress(0, 1, (UnackedEvent(1, 3, retry_at=9000),))
