@@ -59,7 +59,7 @@ from microos.event._groups.partition import (
     RUNNING,
     SEPARATE,
     SHARED,
-    Partition,
+    OwnedPartition,
     PendingEvent,
 )
 from microos.event._record import StoredEvent
@@ -74,7 +74,7 @@ class EventBuffer:
 
     def __init__(self, *, ordered: bool) -> None:
         self._ordered = ordered
-        self.partitions: dict[int, Partition] = {}
+        self.partitions: dict[int, OwnedPartition] = {}
 
         self.queues: dict[int, deque[PendingEvent]] = {}
         """The pending events, by key if they are ordered and else by position. None is empty."""
@@ -86,25 +86,25 @@ class EventBuffer:
         self._shared_position = 0
         self._shared_mask = 0
         """The bit mask of the partitions that are `SHARED`."""
-        self._unshared: dict[int, Partition] = {}
+        self._unshared: dict[int, OwnedPartition] = {}
         """All other partitions."""
         self.may_have_paused = False
         """False if no partition is `PAUSED`. It only saves looking for one after every event."""
 
     # Partitions.
 
-    def assign(self, partition: Partition) -> None:
+    def assign(self, partition: OwnedPartition) -> None:
         """Add a partition. It takes part in the next read, but not in the current one."""
         self.partitions[partition.number] = partition
         self._unshared[partition.number] = partition
         self._pause(partition)
 
-    def revoke(self, partition: Partition) -> None:
+    def revoke(self, partition: OwnedPartition) -> None:
         """Accept no more events of a partition."""
         self._unshare(partition)
         partition.is_revoked = True
 
-    def release(self, partition: Partition) -> None:
+    def release(self, partition: OwnedPartition) -> None:
         """Forget a revoked partition and its events."""
         del self.partitions[partition.number]
         del self._unshared[partition.number]
@@ -114,13 +114,13 @@ class EventBuffer:
             self.size -= len(stored.record)
             self.queues.pop(stored.key if self._ordered else stored.position, None)
 
-    def read_position(self, partition: Partition) -> int:
+    def read_position(self, partition: OwnedPartition) -> int:
         """Return how far a partition has been read, apart from what it has to reread."""
         if partition.read_state is SHARED:
             return max(partition.position, self._shared_position)
         return partition.position
 
-    def _unshare(self, partition: Partition) -> None:
+    def _unshare(self, partition: OwnedPartition) -> None:
         """Give a partition its own read position, if it doesn't have one."""
         if partition.read_state is SHARED:
             partition.position = self.read_position(partition)
@@ -128,14 +128,14 @@ class EventBuffer:
             self._unshared[partition.number] = partition
             self._shared_mask &= ~(1 << partition.number)
 
-    def _pause(self, partition: Partition) -> None:
+    def _pause(self, partition: OwnedPartition) -> None:
         """Take a partition that isn't `SHARED` out of the current read."""
         partition.read_state = PAUSED
         self.may_have_paused = True
 
     # Limits.
 
-    def _has_room(self, partition: Partition) -> bool:
+    def _has_room(self, partition: OwnedPartition) -> bool:
         """Return whether a partition may accept another event."""
         # A paused partition waits until it is half empty. Otherwise, each acknowledgement would
         # start a read, only for it to be paused again after one event.
@@ -217,7 +217,7 @@ class EventBuffer:
             starts.append(self._shared_position)
         return (min(starts), mask) if starts else None
 
-    def admit(self, partition: Partition, stored: StoredEvent) -> bool:
+    def admit(self, partition: OwnedPartition, stored: StoredEvent) -> bool:
         """Decide about the next event of the current read. If true, the caller must `add` it."""
         key, position = stored.key, stored.position
         if partition.read_state is PAUSED:
@@ -259,7 +259,7 @@ class EventBuffer:
             if partition.read_state is SEPARATE and not partition.is_revoked:
                 self.advance(partition, position)
 
-    def advance(self, partition: Partition, position: int) -> None:
+    def advance(self, partition: OwnedPartition, position: int) -> None:
         """End the current read for one partition, which has seen its events up to `position`."""
         partition.position = max(partition.position, position)
         lagging, inherited = partition.lagging, partition.inherited
@@ -283,7 +283,7 @@ class EventBuffer:
 
     # The events in memory.
 
-    def add(self, partition: Partition, event: PendingEvent) -> bool:
+    def add(self, partition: OwnedPartition, event: PendingEvent) -> bool:
         """Append an event to its queue, and return whether it is the first one there."""
         stored = event.stored
         if stored.position > partition.position:
@@ -300,7 +300,7 @@ class EventBuffer:
         self.queues[name] = deque((event,))
         return True
 
-    def remove(self, partition: Partition, event: PendingEvent) -> PendingEvent | None:
+    def remove(self, partition: OwnedPartition, event: PendingEvent) -> PendingEvent | None:
         """Remove the first event of a queue, which is acknowledged, and return the next, if any."""
         stored = event.stored
         key = stored.key
@@ -328,7 +328,7 @@ class EventBuffer:
         stored = event.stored
         return self.queues[stored.key if self._ordered else stored.position]
 
-    def evict_behind(self, partition: Partition, head: PendingEvent) -> None:
+    def evict_behind(self, partition: OwnedPartition, head: PendingEvent) -> None:
         """Drop the events that are queued behind `head`, to reread them once it has gone."""
         self._unshare(partition)
         queue = self.queue_of(head)

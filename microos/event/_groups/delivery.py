@@ -64,7 +64,7 @@ from microos._base.timing.backoff import Backoff
 from microos.event._groups.buffer import EventBuffer
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
 from microos.event._groups.failures import Intervention
-from microos.event._groups.partition import RUNNING, STARTING, Partition, PendingEvent
+from microos.event._groups.partition import RUNNING, STARTING, OwnedPartition, PendingEvent
 from microos.event._groups.scheduler import (
     SUSPECT_CRASHES,
     DeadLetter,
@@ -127,7 +127,7 @@ class ConsumerCore:
             crash would be attributed to both events.
     """
 
-    # Kafka's `PushedConsumerCore` overrides these four.
+    # Kafka's `KafkaConsumerCore` overrides these four.
     _partition_count = PARTITIONS
     """An event's partition is its key modulo this."""
     _can_reread = True
@@ -148,7 +148,7 @@ class ConsumerCore:
         self._parallel = parallel
 
         self._buffer = EventBuffer(ordered=ordered)
-        self._partitions: Mapping[int, Partition] = self._buffer.partitions
+        self._partitions: Mapping[int, OwnedPartition] = self._buffer.partitions
         """The partitions that are owned or revoked. Only the buffer adds and removes them."""
         self._scheduler = DeliveryScheduler(
             self._partitions,
@@ -158,7 +158,7 @@ class ConsumerCore:
             may_isolate=may_isolate,
         )
 
-        self._revoked: dict[int, Partition] = {}
+        self._revoked: dict[int, OwnedPartition] = {}
         """The revoked partitions, so that `is_urgent` needn't look at all the others."""
         self._releasing: frozenset[int] = frozenset()
         """The partitions that the commit in flight releases. We only remember their numbers."""
@@ -187,7 +187,7 @@ class ConsumerCore:
             end: The position of the newest event in the log. It only matters after a crash.
             now: With `unix_time`, this lets the previous owner's backoffs continue.
         """
-        partition = Partition(
+        partition = OwnedPartition(
             number=progress.partition,
             assigned_at=(now, unix_time),
             position=progress.position,
@@ -253,7 +253,7 @@ class ConsumerCore:
         """Record that every event up to `position` has been offered."""
         self._buffer.read_until(position)
 
-    def _accept(self, partition: Partition, stored: StoredEvent) -> None:
+    def _accept(self, partition: OwnedPartition, stored: StoredEvent) -> None:
         """Make an event pending, continuing from where previous owners left it."""
         event = PendingEvent(stored)
 
@@ -343,7 +343,7 @@ class ConsumerCore:
 
     def _finish_with_error(
         self, stored: StoredEvent, reason: str
-    ) -> tuple[Partition, PendingEvent]:
+    ) -> tuple[OwnedPartition, PendingEvent]:
         partition, event = self._scheduler.finish(stored)
         event.reason = reason
         # The process has survived this attempt, which clears the event of any suspicion.
@@ -351,7 +351,7 @@ class ConsumerCore:
         event.is_in_doubt = event.needs_write_ahead = False
         return partition, event
 
-    def _back_off(self, partition: Partition, event: PendingEvent, *, until: float) -> None:
+    def _back_off(self, partition: OwnedPartition, event: PendingEvent, *, until: float) -> None:
         """Deliver an event again later."""
         # Its key is blocked until then. If the events behind it stayed in memory, a few such keys
         # would fill the partition's buffer, and we would stop reading for the healthy ones too.
@@ -412,7 +412,7 @@ class ConsumerCore:
             self._back_off(partition, event, until=now + delay)
 
     @staticmethod
-    def _waiting_for_code(partition: Partition) -> list[PendingEvent]:
+    def _waiting_for_code(partition: OwnedPartition) -> list[PendingEvent]:
         """Return a partition's undecodable events that are in a backoff."""
         return [
             event
@@ -504,7 +504,7 @@ class ConsumerCore:
         self._scheduler.committed()
 
     def _progress(
-        self, partition: Partition, queued: Collection[int], *, releases: bool
+        self, partition: OwnedPartition, queued: Collection[int], *, releases: bool
     ) -> PartitionProgress:
         """Describe a partition as its next owner should find it if this process dies."""
         # We haven't read the inherited events yet, so we pass them on as we got them.

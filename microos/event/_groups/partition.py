@@ -71,7 +71,7 @@ class PendingEvent(msgspec.Struct, eq=False, gc=False):
     """Whether it must be committed as in flight before it starts."""
 
 
-class Partition(msgspec.Struct, eq=False):
+class OwnedPartition(msgspec.Struct, eq=False):
     """A partition that is assigned to this consumer."""
 
     number: int

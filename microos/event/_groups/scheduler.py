@@ -59,7 +59,7 @@ import msgspec
 
 from microos._base import limits
 from microos.event._groups.failures import Intervention
-from microos.event._groups.partition import RUNNING, STARTING, WAITING, Partition, PendingEvent
+from microos.event._groups.partition import RUNNING, STARTING, WAITING, OwnedPartition, PendingEvent
 from microos.event._record import (
     FAILED_ATTEMPTS,
     FAILED_GROUP,
@@ -118,7 +118,7 @@ class DeliveryScheduler:
 
     def __init__(
         self,
-        partitions: Mapping[int, Partition],
+        partitions: Mapping[int, OwnedPartition],
         partition_count: int,
         *,
         attempts: int,
@@ -275,7 +275,7 @@ class DeliveryScheduler:
             partition.commit_position = stored.position
         return True
 
-    def finish(self, stored: StoredEvent) -> tuple[Partition, PendingEvent]:
+    def finish(self, stored: StoredEvent) -> tuple[OwnedPartition, PendingEvent]:
         """Record that an event is no longer running, and return what we know about it."""
         partition = self._partitions[stored.key % self._partition_count]
         event = partition.pending[stored.position]

@@ -19,14 +19,14 @@ from collections.abc import Callable, Sequence
 from math import inf
 
 from microos._base.limits import MIB
-from microos.event._kafka.progress import PushedConsumerCore
+from microos.event._kafka.progress import KafkaConsumerCore
 
 BACKLOG_MAX = 1024
 """The number of a partition's events in memory at which the consumer stops fetching more."""
 
 MEMORY_SHARED = 24 * MIB
 MEMORY_MAX = 32 * MIB
-"""These limits apply to `PushedConsumerCore.memory`, which includes the running events' copies."""
+"""These limits apply to `KafkaConsumerCore.memory`, which includes the running events' copies."""
 
 PAUSE_AFTER = 0.5
 """Seconds for which a full partition holds up polling before it is paused.
@@ -43,7 +43,7 @@ class Backpressure:
     """
 
     def __init__(
-        self, core: PushedConsumerCore, node_cores: Callable[[], Sequence[PushedConsumerCore]]
+        self, core: KafkaConsumerCore, node_cores: Callable[[], Sequence[KafkaConsumerCore]]
     ) -> None:
         self._core = core
         self._node_cores = node_cores

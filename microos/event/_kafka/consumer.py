@@ -69,7 +69,7 @@ from microos.event._kafka.cluster import (
     TopicPartition,
 )
 from microos.event._kafka.progress import (
-    PushedConsumerCore,
+    KafkaConsumerCore,
     from_commit,
     to_commit,
     without_expired,
@@ -144,10 +144,10 @@ class KafkaConsumer(GroupConsumer):
     def on_dispatched(self, core: ConsumerCore) -> None:
         self.progressed.unpark_all()
 
-    def node_cores(self) -> list[PushedConsumerCore]:
+    def node_cores(self) -> list[KafkaConsumerCore]:
         """Return the cores of all of this node's Kafka consumers, which share its memory."""
         cores = (each.core for each in self._context.consumers)
-        return [core for core in cores if isinstance(core, PushedConsumerCore)]
+        return [core for core in cores if isinstance(core, KafkaConsumerCore)]
 
     async def _open_session(self) -> NodeSession:
         await self._log_consumer.has_joined.wait()
@@ -181,7 +181,7 @@ class KafkaConsumer(GroupConsumer):
         self._transition("join")
         if self._log_consumer.is_passed_over():
             self._transition("leave")
-        core = PushedConsumerCore(
+        core = KafkaConsumerCore(
             attempts=declared.attempts,
             ordered=declared.ordered,
             may_isolate=self._may_isolate,
@@ -210,7 +210,7 @@ class KafkaConsumer(GroupConsumer):
 
     async def _poll_and_dispatch(
         self,
-        core: PushedConsumerCore,
+        core: KafkaConsumerCore,
         session: NodeSession,
         has_stopped: trio.Event,
         *,
@@ -234,7 +234,7 @@ class KafkaConsumer(GroupConsumer):
         return poller
 
     async def _wake(
-        self, core: PushedConsumerCore, session: NodeSession, dispatcher: Dispatcher
+        self, core: KafkaConsumerCore, session: NodeSession, dispatcher: Dispatcher
     ) -> None:
         """Start the redeliveries that are due, and notice when the session expires."""
         while not session.lost:
@@ -271,7 +271,7 @@ class KafkaConsumer(GroupConsumer):
             time=self._clock.wall(),
             is_final=is_final,
         )
-        if isinstance(self.core, PushedConsumerCore):
+        if isinstance(self.core, KafkaConsumerCore):
             self.core.touch(stored)
 
     def queue_failure_updates(self, progress: PartitionProgress, base: int) -> None:
@@ -332,7 +332,7 @@ class _Membership:
     def __init__(
         self,
         consumer: KafkaConsumer,
-        core: PushedConsumerCore,
+        core: KafkaConsumerCore,
         session: NodeSession,
         dispatcher: Dispatcher,
         has_stopped: trio.Event,

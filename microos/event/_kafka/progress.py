@@ -24,7 +24,7 @@ from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.limits import MIB
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
 from microos.event._groups.delivery import TOO_MANY_UNDECODABLE, ConsumerCore
-from microos.event._groups.partition import Partition
+from microos.event._groups.partition import OwnedPartition
 from microos.event._record import StoredEvent
 
 MARK = "microos1:"
@@ -132,7 +132,7 @@ def without_expired(progress: PartitionProgress, first: int) -> tuple[PartitionP
     return msgspec.structs.replace(progress, position=position, pending=pending), expired
 
 
-class PushedConsumerCore(ConsumerCore):
+class KafkaConsumerCore(ConsumerCore):
     """A core that accepts every event it is given, because Kafka can't reread a single key.
 
     `Backpressure` bounds its memory instead.
@@ -161,7 +161,7 @@ class PushedConsumerCore(ConsumerCore):
         if self.deadline < inf:
             self._make_room(partition)
 
-    def _make_room(self, partition: Partition) -> None:
+    def _make_room(self, partition: OwnedPartition) -> None:
         """Give up on the undecodable events behind which too many others have queued up."""
         waiting = self._waiting_for_code(partition)
         waiting.sort(key=lambda event: len(self._buffer.queue_of(event)))

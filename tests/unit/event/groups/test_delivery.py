@@ -17,7 +17,7 @@ from microos.event._groups.delivery import (
 )
 from microos.event._groups.failure_streak import FailureStreak
 from microos.event._kafka.backpressure import BACKLOG_MAX, Backpressure
-from microos.event._kafka.progress import PushedConsumerCore
+from microos.event._kafka.progress import KafkaConsumerCore
 from microos.event._record import PARTITIONS, EventRecord, StoredEvent
 
 
@@ -182,7 +182,7 @@ def test_a_flood_of_undecodable_events_does_not_stop_reading(size: int) -> None:
 @pytest.mark.parametrize(("keys", "size"), [(1, 1), (BACKLOG_MAX, 1), (1, 50_000)])
 def test_undecodable_events_do_not_pause_a_kafka_partition(keys: int, size: int) -> None:
     record = encode(EventRecord("t", "", "", 0, "", bytes(size)))
-    core = PushedConsumerCore(attempts=1)
+    core = KafkaConsumerCore(attempts=1)
     core.assign(PartitionProgress(0, 0), 0)
     for position in range(1, BACKLOG_MAX + 1):
         core.push(0, [StoredEvent(position, position % keys, record)], position)

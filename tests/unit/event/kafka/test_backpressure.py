@@ -16,15 +16,15 @@ from microos.event._kafka.backpressure import (
     PAUSE_AFTER,
     Backpressure,
 )
-from microos.event._kafka.progress import PushedConsumerCore
+from microos.event._kafka.progress import KafkaConsumerCore
 from microos.event._record import StoredEvent
 
 
 class Fetcher:
     """A consumer with an endless backlog, and a handler that only runs when it is told to."""
 
-    def __init__(self, node: list[PushedConsumerCore], partitions: int) -> None:
-        self.core = PushedConsumerCore(attempts=1)
+    def __init__(self, node: list[KafkaConsumerCore], partitions: int) -> None:
+        self.core = KafkaConsumerCore(attempts=1)
         self.backpressure = Backpressure(self.core, lambda: node)
         self._positions = count(1)
         self._times = count(0.0, PAUSE_AFTER)
@@ -56,7 +56,7 @@ class Fetcher:
 
 @pytest.mark.parametrize("size", [100, MIB])
 def test_memory_grows_with_neither_partitions_nor_handlers(size: int) -> None:
-    node: list[PushedConsumerCore] = []
+    node: list[KafkaConsumerCore] = []
     fetchers = [Fetcher(node, partitions=200) for _ in range(4)]
 
     for fetcher in fetchers:
@@ -108,7 +108,7 @@ def test_the_estimate_covers_the_memory_that_events_take(keys: int) -> None:
 
 
 def test_a_consumer_that_is_back_within_its_share_is_not_held_up_by_another() -> None:
-    node: list[PushedConsumerCore] = []
+    node: list[KafkaConsumerCore] = []
     stuck = Fetcher(node, partitions=200)
     recovering = Fetcher(node, partitions=200)
     stuck.fetch_until_paused(MIB)
