@@ -14,7 +14,8 @@ compares the ring with what it should be, and issues the first of these commands
     SettleSlots             a slot's next owners are in sync              migrations.py
 
 Those modules hold the rules, and `liveness.py` says who counts as live or dead. This module owns
-the order and the timing. While the ring is paused, we propose no epoch, but slots still settle.
+the order and the timing. While the ring is paused, we propose no epoch, but still fence and
+settle slots.
 
 Commands are issued one at a time:
 
@@ -265,14 +266,15 @@ class RingPlanner:
 
     def _fence(self, now: float) -> FenceSlots | None:
         # Let a pending epoch go first. It drops the dead members from the next replica sets, which
-        # could otherwise not tolerate another failure.
-        if self._pending is not None:
+        # could otherwise not tolerate another failure. A paused ring accepts no epoch, though, and
+        # the slots would be unavailable for as long as the pause lasts.
+        liveness = self._liveness
+        if self._pending is not None and not liveness.state.paused:
             return None
 
         # Both conditions are only optimizations, which spare us a pass over the slots: fencing
         # takes an owner that has exited and another that is overdue. We look at all owners, because
         # the overdue one has usually been removed from the members by now.
-        liveness = self._liveness
         if not liveness.state.decommissioned:
             return None
         overdue = self._overdue(liveness.dead_since(liveness.owners), now)

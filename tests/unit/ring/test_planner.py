@@ -173,6 +173,22 @@ def test_the_machine_with_most_workers_is_fenced_and_replaced_without_a_pause() 
     assert leader.state.owners() == (owner("a", 2), owner("b", 2))
 
 
+def test_an_epoch_that_a_pause_has_ruled_out_does_not_hold_up_fencing() -> None:
+    leader = ring_of("abcde")
+    leader.see("a", boot=2)
+    leader.see("b", boot=2)
+    leader.see("c", "dead")
+    leader.run(SETTINGS.replace_after + SETTINGS.batch_window / 2)  # The removal of c is pending.
+    leader.commands.clear()
+
+    leader.see("d", "dead")
+    leader.see("e", "dead")
+    leader.run(REMOVAL_WINDOW)
+
+    assert leader.state.paused
+    assert FenceSlots in [type(command) for _, command in leader.commands]
+
+
 def test_the_state_machine_fences_no_slot_whose_majority_may_be_alive() -> None:
     log = Log().propose("abc").propose("a2bc")
 
