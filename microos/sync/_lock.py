@@ -569,7 +569,7 @@ class Lock(Handle):
         self._is_revoked = False
         """Whether the Raft log has dropped this owner, which may happen before it has a lease."""
         self._changed = ResettableEvent()
-        """Wakes `_wait_for_turn`, which replaces it before each wait."""
+        """Wakes `_wait_for_turn`, which clears it before each wait."""
         self._lease: Lease | None = None
         """The lease, once the block has been entered."""
         self._creating_process = forks.process

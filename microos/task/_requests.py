@@ -157,7 +157,7 @@ class TaskRequests:
             assert attempt is not None
             # The attempt keeps its capacity until its worker reports that it has stopped.
             attempt.is_cancelled = True
-            self._entry.notified[self._workers.sessions[task.fence]] = None
+            self._entry.notified.add(self._workers.sessions[task.fence])
             self._lifecycle.add_to_history(task, "cancelled", "")
         self._lifecycle.finish(key, task, "cancelled", "", "cancelled")
 

@@ -109,7 +109,7 @@ class WaitQueue:
     async def park(self) -> None:
         waiter = self._scheduler.waiter()
         self._waiters.add(waiter)
-        await waiter.wait(partial(self._waiters.pop, waiter, None))
+        await waiter.wait(partial(self._waiters.discard, waiter))
 
     def unpark_all(self) -> None:
         if self._waiters:

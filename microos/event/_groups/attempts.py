@@ -281,7 +281,8 @@ class AttemptRunner:
         attempts = [Attempt(self, delivery, record, deadline) for delivery, record in deliveries]
         for attempt in attempts:
             self.queued.add(attempt.stored.position)
-            self.unsettled[attempt] = self._running[attempt] = None
+            self.unsettled.add(attempt)
+            self._running.add(attempt)
         self._batch_runner.start(attempts)
         self._idle.unpark_all()
 

@@ -83,8 +83,8 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
         task = NumberedTask(coro, loop=self, **options)
         tasks = self._tasks.setdefault(_owner_of(options.get("context")), OrderedSet())
-        tasks[task] = None
-        task.add_done_callback(tasks.pop, context=Context())
+        tasks.add(task)
+        task.add_done_callback(tasks.remove, context=Context())
         return task
 
     def call_soon(  # type: ignore[override]

@@ -311,9 +311,9 @@ class Portal:
         cleanups = self._cleanups
         if cleanups is not None:
             with trio.move_on_after(timeout, shield=True) as scope:
-                cleanups[scope] = None
+                cleanups.add(scope)
                 await ended.wait()
-            del cleanups[scope]
+            cleanups.remove(scope)
 
     def abandon_cleanups(self) -> None:
         """Stop waiting for cancelled application code, because the grace period is over."""

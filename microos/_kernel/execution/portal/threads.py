@@ -381,7 +381,7 @@ class BlockingFrontEnd(FrontEnd):
     def discard(self, error: BaseException) -> None:
         key = object()
         self._cleanups.add(key)
-        _release_in_thread(error, partial(self._cleanups.pop, key))
+        _release_in_thread(error, partial(self._cleanups.remove, key))
 
     def adapt(
         self, function: Callable[..., Any], *, is_handler: bool = True, has_streams: bool = False
