@@ -373,7 +373,9 @@ class ReplicatedLog:
     def until_following_another(self, member: NodeId) -> AbstractContextManager[object]:
         """Cancel the `with` block if this node starts following a member other than `member`."""
         group = self.group
-        return group.requests.open(member) if isinstance(group, ClientGroup) else trio.CancelScope()
+        if isinstance(group, ClientGroup):
+            return group.call_scopes.open(member)
+        return trio.CancelScope()
 
     @property
     def leader(self) -> NodeId | None:

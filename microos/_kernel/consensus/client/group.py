@@ -154,7 +154,7 @@ class ClientGroup:
         """The member that gets our requests. It lags behind `stream.member` (invariant 1)."""
         self.leader: NodeId | None = None
         """The Raft leader, or None if it is unknown or we are lagging."""
-        self.requests = CancelScopes()
+        self.call_scopes = CancelScopes()
         """The features' own calls to `source`, which are cancelled when `source` is replaced."""
         self.problem = ""
         """The error that caused the most recent failover."""
@@ -308,7 +308,7 @@ class ClientGroup:
                         raise RemoteProtocolError("expected a snapshot, got entries")
                     if self.source != stream.member:
                         self.source = stream.member
-                        self.requests.cancel(keep=stream.member)
+                        self.call_scopes.cancel(keep=stream.member)
                     replica.origin.pin()
 
                     replica.apply(message.entries)
