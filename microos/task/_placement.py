@@ -9,18 +9,19 @@ attempts of the whole queue. A canary that should get 5% gets half. And during a
 code gets arguments that only the new code can decode.
 
 So, like Kubernetes's scheduler, `Placement.place` first **filters** the workers, then **scores**
-those that are left, and finally accounts for its choice. The filters are, in order:
+those that are left (`_score`), and finally accounts for its choice. The filters are:
 
 1. Compatibility. The worker is reachable, and isn't known to decline the task.
 2. Rank. It has the best `Standing.rank` among those, which reflects its health checks and whether
    the traffic split gives it anything at all.
-3. Capacity. It has a free permit: it runs fewer tasks than its `concurrency`, and than its number
-   of child processes if the function needs one (`WorkerTable.has_capacity`).
+3. Capacity. It has a free permit under its `concurrency`, and a free child process if the function
+   needs one. It also takes only one isolated task at a time (`WorkerTable.has_capacity`).
 4. Outlier ejection, as in Envoy. It isn't ejected, or its next trial task is due.
 5. Traffic split. Its group, such as a canary, is behind its share, or has the largest share.
 
-The first two don't ask who is busy, so a task waits for a good worker rather than going to a bad
-one that is free.
+The workers that pass the first two are the task's **candidates**. Filters 4 and 5 compare a worker
+with all candidates, including the busy ones. So a task waits for a good worker rather than going to
+a bad one that is free, which would be the best of the free ones whenever the others are busy.
 
 Outliers
 --------
@@ -35,7 +36,6 @@ something that they share are at fault, and moving them elsewhere wouldn't help.
 |               | its rate is far above the best one         | exponential backoff               |
 | *degraded*    | at its latest failure, its rate was well   | a penalty for that failure, which |
 |               | above the others' average                  | occupies a permit for a while     |
-| healthy       | neither holds                              | whatever it has room for          |
 
 Ejection isn't stored, but derived for each task from the rates of that task's candidates. So it
 ends with the worker's first success, or as soon as its better peers have gone or fail too. That
@@ -91,7 +91,7 @@ TRIAL_BACKOFF = Backoff(0.25, 30.0)
 """The seconds between an ejected worker's trials."""
 
 OUTAGE_DOUBLINGS_MAX = 2
-"""How often that backoff doubles while no other worker succeeds either."""
+"""How many times that backoff doubles while no other worker succeeds either."""
 
 DEPRIORITIZED_ASSIGNMENTS = 10
 """For how many of a function's assignments a failure, decline or trial affects a worker's score."""
@@ -112,7 +112,7 @@ Candidates = dict[int, FunctionSpec]
 class Placement:
     """Places the tasks of one function at the uptime `now`.
 
-    An instance is a short-lived view: all that it learns goes into the `WorkerTable`.
+    This is a short-lived view: all that it learns goes into the `WorkerTable`.
     """
 
     def __init__(self, workers: WorkerTable, name: str, now: float) -> None:
