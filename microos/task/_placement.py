@@ -34,13 +34,13 @@ something that they share are at fault, and moving them elsewhere wouldn't help.
 |---------------|--------------------------------------------|-----------------------------------|
 | *ejected*     | it has failed since it last succeeded, and | only trial tasks, with an         |
 |               | its rate is far above the best one         | exponential backoff               |
-| *degraded*    | at its latest failure, its rate was well   | a penalty for that failure, which |
+| *penalized*   | at its latest failure, its rate was well   | a penalty for that failure, which |
 |               | above the others' average                  | occupies a permit for a while     |
 
 Ejection isn't stored, but derived for each task from the rates of that task's candidates. So it
 ends with the worker's first success, or as soon as its better peers have gone or fail too. That
 would be too lenient for a worker that fails every other task, which is what penalties are for.
-A worker can be both ejected and degraded.
+A worker can be both ejected and penalized.
 
 Invariants
 ----------
@@ -79,9 +79,9 @@ OUTCOME_WEIGHT = 0.1
 EJECTION_MARGIN = 0.35
 """By how much an ejected worker's rate exceeds the best one. That takes five failures in a row."""
 
-DEGRADED_FACTOR = 1.5
-DEGRADED_MARGIN = 0.15
-"""A worker is degraded if its rate exceeds this multiple of the others' average by this margin."""
+PENALIZED_FACTOR = 1.5
+PENALIZED_MARGIN = 0.15
+"""A penalized worker's rate exceeds this multiple of the others' average by this margin."""
 
 PENALTY_FACTOR = 3.0
 PENALTY_MAX = 300.0
@@ -200,7 +200,7 @@ class Placement:
                 stats.trials = min(stats.trials, OUTAGE_DOUBLINGS_MAX)
             stats.next_trial = self._now + TRIAL_BACKOFF.delay(stats.trials)
             stats.deprioritized_until = scheduling.assignments + DEPRIORITIZED_ASSIGNMENTS
-            stats.is_degraded = False  # If the trial fails, `note_failure` decides that anew.
+            stats.is_penalized = False  # If the trial fails, `note_failure` decides that anew.
         return chosen
 
     def _score(self, session: int, task: TaskRecord, is_ejected: bool) -> tuple[float, ...]:
@@ -213,7 +213,7 @@ class Placement:
         # would otherwise never get the task with which to show that it has recovered.
         is_outlier = has_declined = False
         if stats is not None and self._scheduling.assignments < stats.deprioritized_until:
-            is_outlier = is_ejected or stats.is_degraded
+            is_outlier = is_ejected or stats.is_penalized
             has_declined = stats.has_declined
 
         # In order of importance, we prefer a worker...
@@ -308,18 +308,19 @@ class Placement:
         # 0, which counts toward the average too.
         peers = self._candidates(Declines())
         peers.pop(session, None)
-        stats.is_degraded = False
+        stats.is_penalized = False
         if peers:
             rates = [each.failure_rate for each in self._stats_among(peers).values()]
             average = fsum(rates) / len(peers)
-            stats.is_degraded = stats.failure_rate > DEGRADED_FACTOR * average + DEGRADED_MARGIN
+            threshold = PENALIZED_FACTOR * average + PENALIZED_MARGIN
+            stats.is_penalized = stats.failure_rate > threshold
 
-        # Failing is usually quicker than succeeding, so a degraded worker would be free more often
-        # than its peers, and get the most tasks. The penalty makes a failure the slower of the two.
+        # Failing is usually quicker than succeeding, so this worker would be free more often than
+        # its peers, and get the most tasks. The penalty makes a failure the slower of the two.
         stats.penalties = self._penalties(session)  # Drop those that have ended.
         concurrency = self._workers.declarations[self._name][session].concurrency
         penalties_max = min(concurrency, limits.TASK_CONCURRENCY_MAX)
-        if stats.is_degraded and len(stats.penalties) < penalties_max:
+        if stats.is_penalized and len(stats.penalties) < penalties_max:
             penalty = min(PENALTY_FACTOR * scheduling.duration, PENALTY_MAX)
             insort(stats.penalties, self._now + penalty)
 

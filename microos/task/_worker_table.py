@@ -60,7 +60,7 @@ class OutlierStats(msgspec.Struct, array_like=True, gc=False):
     """Whether the worker has declined a task since it last succeeded."""
     deprioritized_until: Number = 0
     """The value of `SchedulingState.assignments` up to which the worker may score worse."""
-    is_degraded: bool = False
+    is_penalized: bool = False
     """Whether the failure rate was well above the other workers' at the last failure."""
     penalties: list[float] = []
     """When each penalty ends, in ascending order. Until then, it occupies a permit."""
