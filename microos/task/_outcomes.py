@@ -75,12 +75,10 @@ class AttemptOutcomes:
         attempt = self._workers.attempt(report.fence)
         if attempt is not None:
             if attempt.key == key and attempt.function.name == report.name:
-                if (
-                    report.asks_to_prefetch
-                ):  # The task was quick, so the worker wants more in reserve.
-                    self._assigner.request_prefetch(
-                        self._workers.sessions[report.fence], report.name
-                    )
+                if report.asks_to_prefetch:
+                    # The task was quick, so the worker wants more in reserve.
+                    session = self._workers.sessions[report.fence]
+                    self._assigner.request_prefetch(session, report.name)
                 self._end_attempt(report.fence, report.outcome)
             return
 

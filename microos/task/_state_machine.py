@@ -205,7 +205,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             elapsed = max(0, stamp.time - self._log_time) / 1e6  # Log time is in microseconds.
             self._entry.uptime = min(self.uptime + elapsed, TIME_MAX - 1.0)
         if stamp.epoch != self._epoch:
-            # After a restore or a recovery, the sessions may belong to another timeline.
+            # After a restore or a recovery, the sessions are those of an earlier epoch.
             self._epoch = stamp.epoch
             sessions = list(self.workers.state.workers)
             for session in sessions:

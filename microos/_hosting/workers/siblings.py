@@ -258,7 +258,7 @@ class SiblingRegistry(WorkerRegistry):
                 return
 
     def _unregister(self) -> None:
-        """End the process record. The last process also removes a temporary directory."""
+        """Unlock our process record. The last process also removes a temporary directory."""
         self._unlock()
         with suppress(OSError):
             # If a node was opened, the file stays behind, so that the member cleans up after it.

@@ -9,7 +9,7 @@ keeps its permit meanwhile, which stops its worker from taking more.
                     └─ pause ◀─┘
 
 If each one simply slept and retried, a backlog would flood the callee with retries, and some would
-starve: room appears when a call ends, and the next task with that permit would take it first. So a
+starve: room appears when a call ends, and the task that starts next would take it first. So a
 node's background operations on one target share a window, which lets some of them run at a
 time. It has no limit until one is shed, and loses it again when none is running or waiting.
 

@@ -9,8 +9,8 @@ either way, so each restore has to record what it brought.
     log     [ cluster A ][ A ... ]            [ cluster B ...
              └─ `restored` ──────┘             └─ `since`
 
-Each epoch of a cluster has one timeline, and a log holds some beginning of it. Other clusters rely
-on that to tell how much of the log they have copied (`_peering/offsets.py`).
+Each epoch of a cluster has one sequence of events, and a log holds some beginning of it. Other
+clusters rely on that to tell how much of the log they have copied (`_peering/offsets.py`).
 """
 
 from typing import Annotated

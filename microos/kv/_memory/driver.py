@@ -231,7 +231,7 @@ class StoreDriver(StoreCoordinator):
             self.watches.close()
 
     def _reset(self) -> None:
-        """Empty the store and fail its operations, because the ring's timeline was replaced."""
+        """Empty the store and fail its operations, because the cluster's timeline was replaced."""
         if self._core is None:
             return
         self._fail_all(TIMELINE_REPLACED)

@@ -281,7 +281,7 @@ def test_urgent_tasks_avoid_a_worker_that_has_frozen(delay: float, count: int) -
     run_cluster(scenario, 3, first=1, seeds=1)
 
 
-def test_an_urgent_task_is_not_assigned_ahead_because_a_worker_has_shrunk() -> None:
+def test_an_urgent_task_is_not_prefetched_because_a_worker_has_shrunk() -> None:
     driver = Driver()
     function = FunctionSpec(NAME, 64, uses_process=True, max_interruptions=5)
     driver.register(1, function, host="shared", cpus=2)
