@@ -163,7 +163,7 @@ def run_child(descriptors: list[int], loaded: LoadedApplication | None = None) -
 
     Args:
         descriptors: The channel to the parent, followed by those whose closing tells others that
-            this process is gone: the keeper's lifeline, and the worker's record.
+            this process is gone: the keeper's lifeline, and the worker's process record.
     """
     channel, *held = descriptors
     for descriptor in held:

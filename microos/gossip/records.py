@@ -98,9 +98,9 @@ class RecordFetcher:
             return
         source = entry.node_id
         if sender is not None:
-            forwarder = self._state.table.boots.get(sender.boot)
-            if forwarder is not None and forwarder.is_live:
-                source = forwarder.node_id
+            announcer = self._state.table.boots.get(sender.boot)
+            if announcer is not None and announcer.is_live:
+                source = announcer.node_id
         self.stop(entry.node_id)
         self._pulls[entry.node_id] = PendingPull(entry.announced_hash, entry.announced_size, source)
         self._state.timers.set(

@@ -27,7 +27,7 @@ FORK_TIMEOUT = 10.0
 """Seconds after which a trial fork is considered deadlocked."""
 
 DESCRIPTORS_MAX = 3
-"""The child's channel, its keeper's lifeline, and the worker's record."""
+"""The child's channel, its keeper's lifeline, and the worker's process record."""
 
 OPENS_NODE = "importing the application opens a node"
 

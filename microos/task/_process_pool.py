@@ -8,7 +8,7 @@ its own. `_launcher.py` creates the children, whose program is `_hosting/task_pr
 a keeper (`_keeper.py`), which kills it with all of its descendants, also if the parent dies.
 
 A task may hold locks through its child's own node. The parent frees them when the child dies, and
-lists them in its record in case both die. The child keeps that process record locked, so that
+lists them in its process record in case both die. The child keeps that record locked, so that
 no sibling worker frees its task or its locks while it is still dying (`_hosting/workers/`).
 
 The pools of the standard library, loky and pebble don't fit: they either can't kill a single task,
@@ -365,8 +365,8 @@ class _Child:
             for end in (channel, lifeline):
                 close_in_children(end, socket.socket.close)
             descriptors = [child_channel.fileno(), child_lifeline.fileno()]
-            if self._workers and (record := self._workers.lock_descriptor()) is not None:
-                descriptors.append(record)
+            if self._workers and (lock := self._workers.lock_descriptor()) is not None:
+                descriptors.append(lock)
             with child_channel, child_lifeline, self._launch_scope:
                 self.failure = await launcher.launch(descriptors)
             if self.failure is not None or self._launch_scope.cancelled_caught:
@@ -436,7 +436,7 @@ class _Child:
                     with suppress(OSError):  # The child's locks would still expire.
                         await self._workers.add_boots(boots)
                 # Only now may a task use the node. Any earlier, it could take locks that this
-                # worker's record doesn't list.
+                # worker's process record doesn't list.
                 await self._send(ChildRegistered(_seeds_for_child(self._kernel)))
             case ChildTelemetry(spans, durations):
                 telemetry = self._kernel.telemetry

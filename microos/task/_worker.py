@@ -83,7 +83,7 @@ class ChildProcesses(Protocol):
     ) -> Attempt: ...
 
 
-class _SessionState:
+class _WorkerState:
     """The worker's state under one session."""
 
     def __init__(self, session: NodeSession) -> None:
@@ -192,7 +192,7 @@ class TaskWorker:
     async def _stay_registered(self, jobs: TaskPool) -> None:
         """Work under one session after another, until the node stops."""
         stopping = self._leases.stopping
-        state: _SessionState | None = None
+        state: _WorkerState | None = None
         while not stopping.is_reached:
             try:
                 with stopping.cancels() as scope:
@@ -202,7 +202,7 @@ class TaskWorker:
                 # The state lasts as long as its session, even across errors. A new one would
                 # forget which attempts have been accepted, and accept them a second time.
                 if state is None or state.session is not session:
-                    state = _SessionState(session)
+                    state = _WorkerState(session)
                 await self._work(state, jobs)
             except MicroosError as error:
                 self._report_problem(error)
@@ -215,7 +215,7 @@ class TaskWorker:
         ttl = self._kernel.settings.sync.ttl
         return await self._kernel.log.session(ttl, timeout=TIMEOUT, kind="outlasts_suspension")
 
-    async def _work(self, state: _SessionState, jobs: TaskPool) -> None:
+    async def _work(self, state: _WorkerState, jobs: TaskPool) -> None:
         """Take tasks until the session is lost, or the node is stopping and has none left."""
         with trio.CancelScope() as scope:
             unregister = state.session.on_lost(scope.cancel)
@@ -231,7 +231,7 @@ class TaskWorker:
                 unregister()
                 self._retire(state)
 
-    def _retire(self, state: _SessionState) -> None:
+    def _retire(self, state: _WorkerState) -> None:
         """Give up whatever is left of a session's work."""
         if self._leases.stopping.is_reached:
             state.stop_all(f"the worker {self._kernel.name} was stopped")
@@ -245,7 +245,7 @@ class TaskWorker:
             pause = partial(self._store.submit, [request], TIMEOUT, session)
             self._kernel.tasks.spawn(partial(self._kernel.log.give_back, session, pause))
 
-    async def _register(self, state: _SessionState) -> None:
+    async def _register(self, state: _WorkerState) -> None:
         self._generation += 1
         state.is_paused = False
         state.position = 0
@@ -267,13 +267,13 @@ class TaskWorker:
         )
         await self._commit([request], state.session)
 
-    async def _pause(self, state: _SessionState) -> None:
+    async def _pause(self, state: _WorkerState) -> None:
         state.position = 0
         request = PauseWorker(self._generation, state.accepted)
         await self._commit([request], state.session)
         state.is_paused = True
 
-    async def _take_news(self, state: _SessionState, jobs: TaskPool) -> bool:
+    async def _take_news(self, state: _WorkerState, jobs: TaskPool) -> bool:
         """Poll once and act on the response. Return whether the worker is still registered."""
         while self._is_standing_outdated:
             await self._register(state)
@@ -294,7 +294,7 @@ class TaskWorker:
             self._start(state, assignment, jobs)
         return news.is_registered
 
-    async def _drain(self, state: _SessionState, jobs: TaskPool) -> None:
+    async def _drain(self, state: _WorkerState, jobs: TaskPool) -> None:
         """Hand back the tasks that haven't started, and keep listening for cancellations."""
         await self._pause(state)
         while state.attempts:
@@ -302,7 +302,7 @@ class TaskWorker:
                 if not (await self._poll(state, jobs)).is_registered:
                     return
 
-    async def _poll(self, state: _SessionState, jobs: TaskPool) -> WorkerNews:
+    async def _poll(self, state: _WorkerState, jobs: TaskPool) -> WorkerNews:
         request = PollAssignments(
             session=state.session.id,
             accepted=state.accepted,
@@ -327,7 +327,7 @@ class TaskWorker:
 
     # Attempts.
 
-    def _start(self, state: _SessionState, assignment: Assignment, jobs: TaskPool) -> None:
+    def _start(self, state: _WorkerState, assignment: Assignment, jobs: TaskPool) -> None:
         function = self._functions[assignment.name]
         listener = _ProgressReporter(self._store, assignment, self._try_commit)
         attempt: Attempt
@@ -343,7 +343,7 @@ class TaskWorker:
 
     def _track(
         self,
-        state: _SessionState,
+        state: _WorkerState,
         assignment: Assignment,
         attempt: Attempt,
         jobs: TaskPool,
@@ -357,7 +357,7 @@ class TaskWorker:
     async def _run_attempt(
         self,
         _: trio.CancelScope,  # `TaskPool` passes this, but attempts end through `stop`.
-        state: _SessionState,
+        state: _WorkerState,
         assignment: Assignment,
         attempt: Attempt,
         permit: PermitRequest | None,
@@ -413,7 +413,7 @@ class TaskWorker:
         )
         self._reporter.add(report)
 
-    def _forget(self, state: _SessionState, fence: int) -> None:
+    def _forget(self, state: _WorkerState, fence: int) -> None:
         del state.attempts[fence]
         state.cancelled_fences.discard(fence)
         if not state.attempts:

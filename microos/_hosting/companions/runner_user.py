@@ -1,7 +1,7 @@
 """A worker's side of the task runner, which runs the `def` tasks of workers that come and go.
 
 The worker names the runner that it needs, and starts it whenever it is missing. The two only talk
-through the worker's record. `_hosting/task_runner.py` is the runner's program.
+through the worker's process record. `_hosting/task_runner.py` is the runner's program.
 
 A runner keeps its code, so tasks get new code only when the name changes. A reload of the server
 changes it, and recycling a worker doesn't. Where we can't tell those apart, the files decide.
