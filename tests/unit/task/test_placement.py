@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from copy import deepcopy
 from itertools import count
 from random import Random
 from typing import Any
@@ -78,6 +79,57 @@ def test_a_failing_worker_gets_less_even_at_low_load_and_recovers() -> None:
 
     assert broken["n1"] <= 10
     assert repaired["n1"] >= 15
+
+
+def eject_beside_a_busy_worker(attempts: int) -> Driver:
+    """Keep the first worker busy after one success, and have the second fail five tasks."""
+    driver = with_workers(spec(attempts=attempts))
+    driver.enqueue("succeeds")
+    driver.finish("succeeds")
+    driver.enqueue("long")
+    driver.register(2, spec(attempts=attempts))
+    for id in "abcde":
+        driver.enqueue(id)
+        while driver.running(2):
+            driver.finish(id, "failed")
+    return driver
+
+
+def test_a_task_waits_for_a_busy_worker_until_an_ejected_one_is_due_for_a_trial() -> None:
+    driver = eject_beside_a_busy_worker(attempts=1)
+    driver.enqueue("t")
+    assert driver["t"].state == "queued"
+
+    driver.advance(1.0)
+    assert driver.running(2) == ["t"]
+
+
+def test_a_retry_is_a_trial_only_once_nothing_has_succeeded_for_a_while() -> None:
+    driver = eject_beside_a_busy_worker(attempts=2)
+    driver.advance(29.0)
+    assert driver["e"].state == "queued"
+
+    driver.advance(2.0)
+    assert driver.running(2) == ["e"]
+
+
+def test_trying_to_place_a_task_that_has_to_wait_changes_nothing() -> None:
+    driver = eject_beside_a_busy_worker(attempts=2)
+    before = deepcopy(driver.state_machine.workers.state)
+
+    driver.state_machine.check()
+
+    assert driver.state_machine.workers.state == before
+
+
+def test_a_canary_exceeds_its_share_if_the_other_workers_are_ejected() -> None:
+    standings = Standing(0, "", 0.9), Standing(0, "2", 0.1)
+    driver = with_workers(*[spec(attempts=1, standing=each) for each in standings])
+
+    for id in map(str, range(20)):
+        driver.enqueue(id)
+        assert driver[id].state == "running"
+        driver.finish(id, "failed" if driver[id].worker == "n1" else "succeeded")
 
 
 def under_backlog(*failure_rates: float) -> list[int]:
@@ -196,6 +248,18 @@ def test_an_unfit_task_waits_while_no_worker_runs() -> None:
         driver.advance(60.0)
 
     assert driver["t"].state == "queued"
+
+
+def test_a_declined_task_waits_only_a_minute_for_other_code_to_restart() -> None:
+    driver = with_workers(spec(), spec("new"))
+    driver.lose(2)
+    driver.enqueue("t")
+    driver.finish("t", "unfit")
+    driver.advance(59.0)
+    assert driver["t"].state == "queued"
+
+    driver.advance(2.0)
+    assert driver.running(1) == ["t"]
 
 
 def test_a_decline_does_not_use_up_the_rate() -> None:
