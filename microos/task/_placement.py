@@ -9,18 +9,19 @@ attempts of the whole queue. A canary that should get 5% gets half. And during a
 code gets arguments that only the new code can decode.
 
 So, like Kubernetes's scheduler, `Placement.place` first **filters** the workers, then **scores**
-those that are left, and finally accounts for its choice. The filters are, in order:
+those that are left (`_score`), and finally accounts for its choice. The filters are:
 
 1. Compatibility. The worker is reachable, and isn't known to decline the task.
 2. Rank. It has the best `Standing.rank` among those, which reflects its health checks and whether
    the traffic split gives it anything at all.
-3. Capacity. It has a free permit: it runs fewer tasks than its `concurrency`, and than its number
-   of child processes if the function needs one (`WorkerTable.has_capacity`).
+3. Capacity. It has a free permit under its `concurrency`, and a free child process if the function
+   needs one. It also takes only one isolated task at a time (`WorkerTable.has_capacity`).
 4. Outlier ejection, as in Envoy. It isn't ejected, or its next trial task is due.
 5. Traffic split. Its group, such as a canary, is behind its share, or has the largest share.
 
-The first two don't ask who is busy, so a task waits for a good worker rather than going to a bad
-one that is free.
+The workers that pass the first two are the task's **candidates**. Filters 4 and 5 compare a worker
+with all candidates, including the busy ones. So a task waits for a good worker rather than going to
+a bad one that is free, which would be the best of the free ones whenever the others are busy.
 
 Outliers
 --------
@@ -33,14 +34,13 @@ something that they share are at fault, and moving them elsewhere wouldn't help.
 |---------------|--------------------------------------------|-----------------------------------|
 | *ejected*     | it has failed since it last succeeded, and | only trial tasks, with an         |
 |               | its rate is far above the best one         | exponential backoff               |
-| *degraded*    | at its latest failure, its rate was well   | a penalty for that failure, which |
+| *penalized*   | at its latest failure, its rate was well   | a penalty for that failure, which |
 |               | above the others' average                  | occupies a permit for a while     |
-| healthy       | neither holds                              | whatever it has room for          |
 
 Ejection isn't stored, but derived for each task from the rates of that task's candidates. So it
 ends with the worker's first success, or as soon as its better peers have gone or fail too. That
 would be too lenient for a worker that fails every other task, which is what penalties are for.
-A worker can be both ejected and degraded.
+A worker can be both ejected and penalized.
 
 Invariants
 ----------
@@ -79,9 +79,9 @@ OUTCOME_WEIGHT = 0.1
 EJECTION_MARGIN = 0.35
 """By how much an ejected worker's rate exceeds the best one. That takes five failures in a row."""
 
-DEGRADED_FACTOR = 1.5
-DEGRADED_MARGIN = 0.15
-"""A worker is degraded if its rate exceeds this multiple of the others' average by this margin."""
+PENALIZED_FACTOR = 1.5
+PENALIZED_MARGIN = 0.15
+"""A penalized worker's rate exceeds this multiple of the others' average by this margin."""
 
 PENALTY_FACTOR = 3.0
 PENALTY_MAX = 300.0
@@ -91,7 +91,7 @@ TRIAL_BACKOFF = Backoff(0.25, 30.0)
 """The seconds between an ejected worker's trials."""
 
 OUTAGE_DOUBLINGS_MAX = 2
-"""How often that backoff doubles while no other worker succeeds either."""
+"""How many times that backoff doubles while no other worker succeeds either."""
 
 DEPRIORITIZED_ASSIGNMENTS = 10
 """For how many of a function's assignments a failure, decline or trial affects a worker's score."""
@@ -112,7 +112,7 @@ Candidates = dict[int, FunctionSpec]
 class Placement:
     """Places the tasks of one function at the uptime `now`.
 
-    An instance is a short-lived view: all that it learns goes into the `WorkerTable`.
+    This is a short-lived view: all that it learns goes into the `WorkerTable`.
     """
 
     def __init__(self, workers: WorkerTable, name: str, now: float) -> None:
@@ -200,7 +200,7 @@ class Placement:
                 stats.trials = min(stats.trials, OUTAGE_DOUBLINGS_MAX)
             stats.next_trial = self._now + TRIAL_BACKOFF.delay(stats.trials)
             stats.deprioritized_until = scheduling.assignments + DEPRIORITIZED_ASSIGNMENTS
-            stats.is_degraded = False  # If the trial fails, `note_failure` decides that anew.
+            stats.is_penalized = False  # If the trial fails, `note_failure` decides that anew.
         return chosen
 
     def _score(self, session: int, task: TaskRecord, is_ejected: bool) -> tuple[float, ...]:
@@ -213,7 +213,7 @@ class Placement:
         # would otherwise never get the task with which to show that it has recovered.
         is_outlier = has_declined = False
         if stats is not None and self._scheduling.assignments < stats.deprioritized_until:
-            is_outlier = is_ejected or stats.is_degraded
+            is_outlier = is_ejected or stats.is_penalized
             has_declined = stats.has_declined
 
         # In order of importance, we prefer a worker...
@@ -308,18 +308,19 @@ class Placement:
         # 0, which counts toward the average too.
         peers = self._candidates(Declines())
         peers.pop(session, None)
-        stats.is_degraded = False
+        stats.is_penalized = False
         if peers:
             rates = [each.failure_rate for each in self._stats_among(peers).values()]
             average = fsum(rates) / len(peers)
-            stats.is_degraded = stats.failure_rate > DEGRADED_FACTOR * average + DEGRADED_MARGIN
+            threshold = PENALIZED_FACTOR * average + PENALIZED_MARGIN
+            stats.is_penalized = stats.failure_rate > threshold
 
-        # Failing is usually quicker than succeeding, so a degraded worker would be free more often
-        # than its peers, and get the most tasks. The penalty makes a failure the slower of the two.
+        # Failing is usually quicker than succeeding, so this worker would be free more often than
+        # its peers, and get the most tasks. The penalty makes a failure the slower of the two.
         stats.penalties = self._penalties(session)  # Drop those that have ended.
         concurrency = self._workers.declarations[self._name][session].concurrency
         penalties_max = min(concurrency, limits.TASK_CONCURRENCY_MAX)
-        if stats.is_degraded and len(stats.penalties) < penalties_max:
+        if stats.is_penalized and len(stats.penalties) < penalties_max:
             penalty = min(PENALTY_FACTOR * scheduling.duration, PENALTY_MAX)
             insort(stats.penalties, self._now + penalty)
 
