@@ -14,7 +14,7 @@ Source: Finagle, `RetryBudget.scala` (20% plus 10 per second); Beyer et al., "Si
 Engineering" (2016), ch. 21 (10%).
 
 Threads: any. All data paths share this state, so a change that takes several steps is made under
-`shared_state.lock`.
+`shared_state.lock`. Only `record_hedged_call` runs without it, since a lost update does no harm.
 """
 
 from __future__ import annotations

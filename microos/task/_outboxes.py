@@ -123,7 +123,7 @@ class Outboxes:
         self._tables.append(table)
 
     def expect(self, request: EnqueueTask, row_id: str) -> None:
-        """Note that a row has been added to a transaction. Any thread may call this."""
+        """Note that a row has been added to a transaction. Threads: any."""
         if not request.has_own_id:
             return  # No older task can have a generated ID.
         with shared_state.lock:

@@ -22,7 +22,7 @@ A request is evaluated in this order:
    is allowed if no rules exist for its kind of operation (such as calls or `kv.write`), and denied
    otherwise.
 
-Threads: any.
+Threads: any. A compiled policy only changes its caches, in which a lost entry does no harm.
 """
 
 from __future__ import annotations
