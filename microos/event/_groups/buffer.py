@@ -197,7 +197,7 @@ class EventBuffer:
             lagging, inherited = partition.lagging, partition.inherited
             if lagging:
                 partition.rereading = {key for key in lagging if self._is_worth_rereading(key)}
-                starts += [lagging[key] for key in partition.rereading]
+                starts += [at for key, at in lagging.items() if key in partition.rereading]
             if inherited:
                 starts.append(min(inherited) - 1)
             if lagging or inherited:
