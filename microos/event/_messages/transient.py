@@ -30,7 +30,6 @@ import trio
 
 from microos._base import limits
 from microos._base.encoding.codec import ENCODE_ERRORS, Decoder, encode, type_name
-from microos._base.ordered_set import OrderedSet
 from microos._base.python.arguments import require_str
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.log_record import log_event
@@ -161,7 +160,7 @@ class MessageBus:
         """Numbers the subscriptions of readers and listeners, to give each a unique name."""
         self._running: Counter[str] = Counter()
         """The number of messages that each subscriber is handling."""
-        self._overloaded: OrderedSet[str] = OrderedSet()
+        self._overloaded: dict[str, None] = {}  # Every message touches it, hence the dict.
         """The subscribers that are shedding load, so that each episode is logged only once."""
         self._directory = SubscriptionDirectory(kernel, eligibility)
         self._declared: dict[str, Subscription] = {}
@@ -312,7 +311,7 @@ class MessageBus:
             if not reader.put(envelope):
                 self._report_overload(envelope)
                 return False
-            self._overloaded.discard(name)  # Any overload is over, so log the next one again.
+            self._overloaded.pop(name, None)  # Any overload is over, so log the next one again.
             return True
 
         return self._start_handler(envelope, sender)
@@ -334,13 +333,13 @@ class MessageBus:
         except UnavailableError:  # This node is stopping.
             return False
         self._running[name] += 1
-        self._overloaded.discard(name)
+        self._overloaded.pop(name, None)
         return True
 
     def _report_overload(self, envelope: MessageEnvelope) -> None:
         name = envelope.subscription
         if name not in self._overloaded:
-            self._overloaded.add(name)
+            self._overloaded[name] = None
             reason = (
                 f"{name} is overloaded and is rejecting messages; optimize the handler or add "
                 "more subscribers to the group"
@@ -493,7 +492,7 @@ class MessageBus:
         """Withdraw an inbox's subscription."""
         name = reader.subscription.name
         del self._readers[name]
-        self._overloaded.discard(name)
+        self._overloaded.pop(name, None)
         self._directory.remove(name)
         reader.has_ended = True
         reader.changed.unpark_all()
