@@ -246,12 +246,11 @@ def test_a_silent_probe_cannot_hide_a_leak() -> None:
     ("quick", "slow", "expected"),
     [
         (0, 0, []),
-        (26, 24, []),
-        (51, 0, ["more than 50.0% of the requests failed"]),
-        (10, 11, ["most failures took more than 1 s"]),
+        (1, 14, []),
+        (16, 0, ["more than 15.0% of the requests failed"]),
     ],
 )
-def test_on_one_core_half_must_succeed_and_most_others_fail_quickly(
+def test_on_one_core_85_percent_must_succeed_however_slowly_the_others_fail(
     quick: int, slow: int, expected: list[str]
 ) -> None:
     errors = [replace(ERROR, end=ERROR.start + 0.1)] * quick + [ERROR] * slow

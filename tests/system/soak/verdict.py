@@ -65,11 +65,15 @@ ROLES: tuple[Role, ...] = ("supervisor", *PROBED_ROLES)
 FAILED_MAX = 0.005
 """The fraction of requests that may fail. Customers don't retry, so kills cost a few."""
 
-FAILED_MAX_ON_ONE_CORE = 0.5
+FAILED_MAX_ON_ONE_CORE = 0.15
 """One core can't serve the whole load while it restarts servers, so the shop has to shed some."""
 
 QUICK_FAILURE = 1.0
-"""On one core, most failures must take at most this many seconds, rather than time out."""
+"""The report gives the share of failures that took at most this many seconds, but doesn't judge it.
+
+Each worker gets less than one request per second for a route, which is too few to notice an
+overload before some of them have timed out.
+"""
 
 COVERAGE_MIN = 0.9
 """The fraction of the expected samples and requests that each half and window must have."""
@@ -269,10 +273,6 @@ class Run:
             found.append("nothing was written to the log files")
         if len(self.failed) > self.failed_max * self.requests:
             found.append(f"more than {self.failed_max:.1%} of the requests failed")
-        # A core that is fast enough sheds nothing, and its few failures come from the kills.
-        is_overloaded = self.is_on_one_core and len(self.failed) > FAILED_MAX * self.requests
-        if is_overloaded and self.quick_failures < len(self.failed) / 2:
-            found.append(f"most failures took more than {QUICK_FAILURE:g} s")
         if not any(fault.kind == "leader kill" and fault.in_flight for fault in self.faults):
             found.append("no leader was killed while requests were in flight")
         if not any(fault.kind == "canary rollback" for fault in self.faults):
