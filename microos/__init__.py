@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from microos.service._service import Service
     from microos.task._current import current_task
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "Call",
