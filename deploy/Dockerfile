@@ -23,4 +23,5 @@ HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-P", 
 # The node is PID 1, which would lose a SIGTERM that arrives while Python is starting. Blocking the
 # signal keeps it pending until the node can handle it.
 ENTRYPOINT ["env", "--block-signal=TERM", "microos-node"]
+# This is the container's own network. The metrics need no credentials, so keep the port private.
 CMD ["--http", "0.0.0.0:7980"]

@@ -79,20 +79,23 @@ def volume(host: Host, owner: str, mode: str = "755") -> str:
 
 
 class Container:
-    """A running process. Its standard output is a pipe if `capture` is set."""
+    """A running process. Its standard output is a pipe if `capture` is set.
 
-    def __init__(self, host: Host, spec: Spec, *, capture: bool = False) -> None:
+    Containers that run on the same host at the same time need different names.
+    """
+
+    def __init__(self, host: Host, spec: Spec, *, capture: bool = False, name: str = "") -> None:
         self.host = host
         self.spec = spec
-        self._pid = f"$(cat {host.disk}/pid)"
+        self._pid = f"$(cat {host.disk}/pid{name})"
         paths = [*IMAGE, str(installation().path)]
         image = {path: path for path in paths if os.path.exists(path)}
         mounts = [(*each, "ro") for each in {**image, **spec.files}.items()]
         mounts += [(*each, "rw") for each in spec.volumes.items()]
         script = f"""
             # /proc still belongs to the sandbox, so this is the ID by which it knows the process.
-            read -r pid rest < /proc/self/stat; echo $pid > {host.disk}/pid
-            root={host.disk}/root
+            read -r pid rest < /proc/self/stat; echo $pid > {host.disk}/pid{name}
+            root={host.disk}/root{name}
             mkdir -p $root; mount -t tmpfs -o mode=755 tmpfs $root
             attach() {{
                 if [ -d "$2" ]; then mkdir -p "$root$1"; else install -D /dev/null "$root$1"; fi
@@ -104,7 +107,7 @@ class Container:
             exec chroot $root {self._unprivileged(spec.command)}
         """
         command = ["unshare", "--pid", "--fork", "sh", "-ec", script]
-        self.process = host.spawn(host.name, *command, capture=capture)
+        self.process = host.spawn(host.name + name, *command, capture=capture)
 
     def run(self, *command: str) -> str:
         """Run a command like `docker exec`, and return its output.

@@ -12,6 +12,7 @@ import re
 import shlex
 import signal
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from string import Template
@@ -96,9 +97,14 @@ def start_prometheus(lan: Lan, host: Host, job: dict[str, Any]) -> Container:
     return Container(host, spec)
 
 
-def documented_job(topology: str) -> dict[str, Any]:
-    [(targets, path)] = re.findall(rf"(?m)^\| {topology} \| `(\[.*\])` \| `(.*)` \|", PAGE)
-    return {"static_configs": [{"targets": json.loads(targets)}], "metrics_path": path}
+def documented_job() -> dict[str, Any]:
+    [targets] = re.findall(r'`(\[".*"\])`', PAGE)
+    return {"static_configs": [{"targets": json.loads(targets)}]}
+
+
+def with_own_address(text: str, host: Host) -> str:
+    """Replace the first machine's HTTP address with that of `host`, as the guide asks."""
+    return text.replace("10.0.0.5:7980", f"{host.ip}:7980")
 
 
 def check_scraped(prometheus: Container, instances: int) -> None:
@@ -243,10 +249,11 @@ def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:
     unit = files.unit()
     state = f"/var/lib/{unit['StateDirectory']}"
     template = (DEPLOY / "systemd/microos.env").read_text(encoding="utf-8")
-    environment = files.variables(template.replace("replace-me", SECRET))
-    prometheus = start_prometheus(lan, monitor, documented_job("systemd"))
+    template = template.replace("replace-me", SECRET)
+    prometheus = start_prometheus(lan, monitor, documented_job())
     nodes = []
     for host in machines:
+        environment = files.variables(with_own_address(template, host))
         command = Template(unit["ExecStart"].replace("%H", host.name)).substitute(environment)
         spec = Spec(
             shlex.split(command),
@@ -259,6 +266,7 @@ def test_the_systemd_units_survive_a_rolling_restart(lan: Lan) -> None:
     settings = files.variables(files.snippet("client.env").replace("replace-me", SECRET))
 
     check_dedicated(nodes, start_client(lan, web, settings), prometheus)
+    assert "http://127.0.0.1:" in nodes[0].run("microos", "console")
 
 
 def operator_job(manifests: dict[str, Any], pods: Sequence[Container]) -> dict[str, Any]:
@@ -300,7 +308,7 @@ def test_the_pods_of_the_chart_survive_a_rolling_restart_and_a_lost_majority(lan
 
 def test_the_embedded_application_survives_a_rolling_restart(lan: Lan) -> None:
     machines, monitor, _ = add_machines(lan)
-    prometheus = start_prometheus(lan, monitor, documented_job("Embedded"))
+    prometheus = start_prometheus(lan, monitor, documented_job())
     nodes = []
     for host in machines:
         directory = volume(host, Spec.user)
@@ -314,6 +322,8 @@ def test_the_embedded_application_survives_a_rolling_restart(lan: Lan) -> None:
             health_commands=[request(f"{host.ip}:8000", "/microos/health/ready")],
         )
         nodes.append(Container(host, spec))
+        script = with_own_address(files.snippet("metrics"), host)
+        Container(host, replace(spec, command=["sh", "-ec", script]), name="metrics")
     doctor = ("sh", "-ec", files.snippet("check"))
     gate = ("sh", "-ec", files.snippet("check").strip() + " --level critical")
 
@@ -321,7 +331,10 @@ def test_the_embedded_application_survives_a_rolling_restart(lan: Lan) -> None:
         return int(node.run(*request(f"{node.host.ip}:8000", "/visits", "POST")))
 
     check_formed(nodes, *doctor)
-    check_scraped(prometheus, instances=9)  # Each machine has an agent and two workers.
+    check_scraped(prometheus, instances=12)  # Each has an agent, two workers and that client.
+    for path in ("/microos/metrics", "/microos/metrics/cluster"):
+        with pytest.raises(UnavailableError, match="Not Found"):
+            nodes[0].run(*request(f"{machines[0].ip}:8000", path))
     counts = [visit(node) for node in nodes]
     for index, node in enumerate(nodes):
         node.stop()

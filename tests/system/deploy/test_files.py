@@ -176,6 +176,18 @@ def test_the_network_policy_admits_nodes_and_applications_to_the_cluster_port() 
 
 
 @pytest.mark.srv
+def test_the_chart_lets_only_prometheus_reach_the_metrics() -> None:
+    manifests = files.chart()
+
+    _, http = manifests["NetworkPolicy"]["spec"]["ingress"]
+
+    assert manifests["Service"]["spec"]["clusterIP"] == "None"
+    assert http["from"] == [
+        {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
+    ]
+
+
+@pytest.mark.srv
 def test_the_chart_passes_on_the_rules_and_the_dashboard(tmp_path: Path) -> None:
     manifests = files.chart()
     (tmp_path / "rules.yml").write_text(yaml.safe_dump(manifests["PrometheusRule"]["spec"]))
