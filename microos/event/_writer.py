@@ -160,7 +160,8 @@ class EventWriter:
 
         Raises:
             UncertainError: If a later batch fails after earlier ones were stored.
-            MicroosError: Any error raised by `EventStore.publish`.
+            MicroosError: Any error raised by the backend: `EventPublisher.publish` or
+                `EventBroker.publish`.
         """
         recorder = self._kernel.telemetry.recorder
         with recorder.span("publish", topic, durations=self._durations) as span:

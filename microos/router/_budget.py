@@ -10,7 +10,7 @@ intervals:
 
 A fixed reserve of 10 retries ensures that calls to low-traffic services can still be retried.
 
-Source: Finagle, `RetryBudget.scala` (20% plus 10 per second); Beyer et al., "Site Reliability
+Source: Finagle, RetryBudget.scala (20% plus 10 per second); Beyer et al., "Site Reliability
 Engineering" (2016), ch. 21 (10%).
 
 Threads: any. All data paths share this state, so a change that takes several steps is made under

@@ -498,7 +498,7 @@ class _EndpointServer:
         )
 
     def _check_command(self, identity: Identity | None) -> None:
-        """Authorize an admin operation's call without a calling service (see `Actor.sources`)."""
+        """Authorize an admin operation's call without a calling service (see `Actor.source`)."""
         self._check("", identity)
 
     def _check_again(self, call: Call, incoming: IncomingCall) -> None:

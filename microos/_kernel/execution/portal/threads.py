@@ -61,7 +61,7 @@ RESPONSE_TIMEOUT = 10.0
 """Seconds to wait for a synchronous method that has to run in the node's thread."""
 
 _NO_TIMEOUT = -1
-"""The timeout with which `Lock.acquire` waits indefinitely."""
+"""The timeout with which `threading.Lock.acquire` waits indefinitely."""
 
 BRIEF_WAIT = 0.02
 """Seconds for which a thread waits for a lock before it makes room in its pool."""
