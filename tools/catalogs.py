@@ -63,7 +63,7 @@ ERRORS = """\
 Generated from `microos/errors.py` by `make docs`. Do not edit.
 
 The status codes are those of the [HTTP API](../guides/http.md#error-handling). Web framework
-integrations [choose their own](../guides/fastapi.md) for some errors. The
+integrations [choose their own](fastapi.md#error-responses) for some errors. The
 [Python reference](python/errors.md) shows the hierarchy, and an example of handling each error.
 
 {entries}

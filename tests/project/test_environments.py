@@ -34,6 +34,7 @@ GUIDES = matching(
     "docs/guides/*.md",
     "docs/libraries/*.md",
     "docs/packages/*.md",
+    *(f"docs/reference/{name}.md" for name in ("celery", "django", "fastapi", "flask")),
 )
 
 PROJECTS = {path.parts[1] for path in map(Path, matching("examples/*/**/*.py"))} - {"demo"}

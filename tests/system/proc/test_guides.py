@@ -28,6 +28,7 @@ from tests.support.processes import TIMEOUT, eventually
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 CELERY = "../coming-from/celery.md"
+CELERY_REFERENCE = "../reference/celery.md"
 STOP_TIMEOUT = 20.0
 """In seconds. An idle machine needs less than one, and gunicorn kills its workers after 30."""
 
@@ -173,12 +174,18 @@ def test_the_fastapi_guides_test_leaves_the_servers_data_alone(
     assert not (tmp_path / "data").exists()
 
 
-def test_the_django_guide_turns_a_new_project_into_a_cluster(folder: Folder) -> None:
-    folder.install("docs/guides/django.md", "The outbox", "Django's own task API")
+@pytest.mark.parametrize("with_reference", [False, True], ids=["alone", "with its reference"])
+def test_the_django_guide_turns_a_new_project_into_a_cluster(
+    folder: Folder, with_reference: bool
+) -> None:
+    folder.install("docs/guides/django.md", "The outbox")
+    text = (GUIDES / "django.md").read_text(encoding="utf-8")
+    if with_reference:
+        folder.install("docs/reference/django.md", "Django's own task API")
+        text += (DOCS / "reference/django.md").read_text(encoding="utf-8")
     del folder.environment["MICROOS_NODE"]
     folder.environment["MICROOS_DATA_DIR"] = "data"
     folder.run("django-admin startproject mysite . && python manage.py startapp orders")
-    text = (GUIDES / "django.md").read_text(encoding="utf-8")
     files = re.findall(r"```python\n# (\S+)\n(.*?)```", text, re.DOTALL)
     additions = [code for name, code in files if name == "mysite/settings.py"]
     settings = "".join([folder.run("cat mysite/settings.py"), *additions])
@@ -195,28 +202,80 @@ def test_the_django_guide_turns_a_new_project_into_a_cluster(folder: Folder) -> 
     assert "Traceback" not in folder.log
 
 
-@pytest.mark.parametrize(("number", "output"), [(0, "5\n"), (1, "ordered 5 of book\n")])
-def test_a_celery_task_and_its_native_counterpart(folder: Folder, number: int, output: str) -> None:
-    folder.install("docs/coming-from/celery.md")
-    folder.write(blocks(CELERY, "python"))
+@pytest.mark.parametrize(
+    ("page", "output"),
+    [("docs/coming-from/celery.md", "5\n"), ("docs/reference/celery.md", "ordered 5 of book\n")],
+    ids=["celery", "native"],
+)
+def test_a_celery_task_and_its_native_counterpart(folder: Folder, page: str, output: str) -> None:
+    guide = f"../../{page}"
+    folder.install(page)
+    folder.write(blocks(guide, "python"))
     del folder.environment["MICROOS_NODE"]
 
-    worker = folder.start(commands(CELERY, "microos run")[number])
-    enqueue = commands(CELERY, "MICROOS_DATA_DIR")[number]
+    worker = folder.start(commands(guide, "microos run")[0])
+    [enqueue] = commands(guide, "MICROOS_DATA_DIR")
 
     assert eventually(lambda: folder.run(enqueue), "a worker is up") == output
     worker.send_signal(signal.SIGTERM)
     assert worker.wait(TIMEOUT) == 0, folder.log
 
 
+REPORTS = """
+reports = microos.Service("reports")
+
+
+@reports.task
+def write(title: str) -> str:
+    return title.upper()
+"""
+
+WRITE_REPORT = """\
+import microos.blocking
+
+with microos.blocking.open(client=True) as node:
+    print(node.tasks.enqueue(microos.remote("reports.write", returns=str), "may").result())
+"""
+
+
+@pytest.mark.parametrize(
+    ("page", "program"),
+    [("docs/reference/flask.md", "gunicorn"), ("docs/reference/fastapi.md", "uvicorn")],
+    ids=["flask", "fastapi"],
+)
+def test_separate_workers_join_a_site_as_clients(
+    page: str, program: str, folder: Folder, tmp_path: Path
+) -> None:
+    """The guides prescribe `--client`, because the site has a service that these workers lack."""
+    guide = Path(page).name
+    site = requirements_by_section(page)[""]
+    folder.environment |= environment_with(*site, "microos[celery]").variables
+    folder.environment["MICROOS_DATA_DIR"] = str(tmp_path / "shop-data")
+    del folder.environment["MICROOS_NODE"]
+    shop = blocks(guide, "python")["shop.py"] + REPORTS
+    folder.write(blocks(CELERY, "python") | {"shop.py": shop, "write.py": WRITE_REPORT})
+
+    server = folder.serve(commands(guide, program)[0])
+    eventually(lambda: folder.run(commands(guide, "curl")[0]), "the site is up")
+    celery = folder.start(f"{commands(CELERY, 'microos run')[0]} --client")
+    native = folder.start("microos run shop:reports --client")
+
+    assert folder.run(commands(CELERY, "MICROOS_DATA_DIR")[0]) == "5\n", folder.log
+    assert folder.run("python write.py") == "MAY\n", folder.log
+    for process in (celery, native, server):
+        process.send_signal(signal.SIGTERM)
+        process.wait(TIMEOUT)
+    assert "Traceback" not in folder.log
+
+
 def test_a_celery_task_uses_the_store(folder: Folder, observer: blocking.Node) -> None:
-    folder.install("docs/coming-from/celery.md", "Keeping Celery's workers")
-    folder.write(blocks(CELERY, "python"))
+    folder.install("docs/reference/celery.md", "Keeping Celery's workers")
+    folder.write(blocks(CELERY_REFERENCE, "python"))
     # Use Celery's file system broker instead of Redis, with one directory for input and output.
     folder.run("mkdir data_in && ln -s data_in data_out")
     worker, task = [
         line.replace("celery -A tasks", "celery -A tasks -b filesystem://").rstrip(" &")
-        for line in commands(CELERY, "celery")
+        for line in commands(CELERY_REFERENCE, "celery")
     ]
     before = clients(observer)
 

@@ -183,7 +183,7 @@ def test_requests_that_have_queued_are_refused_once_several_visitors_give_up(
 def test_nginx_reveals_the_queue_of_a_unix_socket_if_we_trust_it(
     site: Site, is_trusted: bool
 ) -> None:
-    guide = (ROOT / "docs/guides/hosts.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs/reference/hosts.md").read_text(encoding="utf-8")
     (location,) = re.findall(r"```nginx\n(.*?)```", guide, re.DOTALL)
     location = location.replace("/run/shop/web.sock", "web.sock")
     (site.path / "nginx.conf").write_text(NGINX.format(port=site.port, location=location))
