@@ -259,7 +259,6 @@ def _add_cluster_options(parser: argparse.ArgumentParser) -> None:
         default=[],
         help="seed nodes to join through; use the same list on every node (repeatable)",
     )
-    add("--join-token", help=argparse.SUPPRESS)  # The settings explain why it is rejected.
     add("--cluster", metavar="LABEL", help="cluster label; nodes with other labels are ignored")
     add(
         "--secret-file",
@@ -345,8 +344,6 @@ def _settings_from(options: argparse.Namespace) -> dict[str, Any]:
     if options.join:
         seeds = [seed.strip() for seed in ",".join(options.join).split(",")]
         overrides["seeds"] = tuple(seed for seed in seeds if seed)
-    if options.join_token is not None:
-        overrides["join_token"] = options.join_token
     if options.secret_file is not None:
         overrides["secret"] = read_secret(options.secret_file)
     return overrides

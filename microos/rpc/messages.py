@@ -220,7 +220,7 @@ class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
     path: str = ""
     """The class's `module:qualname`, which only helps to choose among classes of the same name."""
     is_declared: bool = False
-    """Unused. It keeps its position, because the errors that 0.5.0 has stored include it."""
+    """Unused. It keeps the later fields at their positions in stored data."""
     has_explicit_message: bool = False
     """Whether the message was passed to `MicroosError.__init__`, rather than made from fields."""
 

@@ -441,21 +441,6 @@ _FIELD_TYPES = field_types(Settings)
 _SETTING_TYPES = setting_types(Settings)
 """The fields that can be set by name. The others are preset-only."""
 
-_REMOVED = (
-    *("raft.pre_vote", "raft.check_quorum", "raft.append_bytes_max", "raft.inflight_bytes_max"),
-    *("raft.late_ratio", "raft.stall_after_ratio", "raft.clock_drift_max", "gossip.stall_ratio"),
-    *("gossip.suspicion_ceiling_factor", "gossip.confirmations_wanted", "gossip.awareness_max"),
-    "gossip.dial_timeout_min",
-)
-"""Settings that have been removed. These names aren't typos, so the error message shouldn't suggest
-a similar setting.
-"""
-
-_JOIN_TOKENS_REMOVED = (
-    "join tokens have been removed; remove this setting, set `seeds`, `cluster` and MICROOS_SECRET "
-    "on every node instead, and move the cluster's data as the changelog describes"
-)
-
 _SECTIONS: dict[str, Any] = {
     name: kind for name, kind in Settings.__annotations__.items() if is_section(kind)
 }
@@ -496,10 +481,7 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
         # A section object holds all of its fields, so a copy must accept the preset-only ones too.
         is_settable = name in _SETTING_TYPES or (item.is_from_section and name in _FIELD_TYPES)
         is_empty_section = name in _SECTIONS and item.value == {}
-        if _is_for_join_tokens(name, item):
-            if item.value:  # A template may set the variable to an empty string.
-                errors.append(f"{name}{item.where}: {_JOIN_TOKENS_REMOVED}")
-        elif is_settable:
+        if is_settable:
             try:
                 values[name] = convert_field(name, _FIELD_TYPES[name], item)
             except FieldValidationError as error:
@@ -507,10 +489,6 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
         elif not is_empty_section:
             errors.append(_explain_unknown_name(name, item))
     return values
-
-
-def _is_for_join_tokens(name: str, item: SourcedValue) -> bool:
-    return name == "join_token" or (name == "bootstrap" and item.value == "tokens")
 
 
 def _explain_unknown_name(name: str, item: SourcedValue) -> str:
@@ -521,8 +499,6 @@ def _explain_unknown_name(name: str, item: SourcedValue) -> str:
         return f"{name}{item.where}: no such setting; set `bind` to HOST:PORT or :PORT"
     if name in _FIELD_TYPES:
         return f"{name}{item.where}: only the preset chooses this value; remove it"
-    if name in _REMOVED:
-        return f"{name}{item.where}: no longer configurable; remove it"
     candidates = [other for other in (*_SETTING_TYPES, "preset") if other != name]
     # If the typo is in an environment variable, suggest another variable.
     spell = variable_name if item.source.startswith(VARIABLE_PREFIX) else str

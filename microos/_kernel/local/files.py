@@ -125,10 +125,6 @@ class NodeFiles:
                 reason="foreign",
             )
         if identity.format != FORMAT:
-            # See `_open_log` for why this is imported here.
-            from microos._kernel.storage.upgrade import require_replayable
-
-            await require_replayable(runtime.disk, identity)
             # The earlier release would misread what we are about to write, so keep it out.
             await save_identity(runtime.disk, identity)
         if identity.label is None:  # `microos-node recover` has rebuilt the identity from the log.

@@ -55,11 +55,15 @@ RECOVERY_ADVICE = (
 )
 
 SMALL_MAX = 4 * limits.MIB
-FORMAT = 5
+FORMAT = 6
 """The version of data directories and backups. Raising it keeps earlier releases out of them."""
 
-READABLE_FORMATS = range(4, FORMAT + 1)
-"""Each release also reads the files of the previous minor release."""
+READABLE_FORMATS = range(5, FORMAT + 1)
+"""Each release also reads the files of the previous minor release.
+
+A release that takes a directory over raises its format, but rewrites neither its log nor its state.
+So a directory of 0.6 may contain entries, snapshots and values that 0.5 wrote.
+"""
 
 _NUMBERS_AND_SUFFIXES = re.compile(r"[0-9a-f]{16}(-[0-9a-f]{16})?(\.(wal|snap|broken))?(\.new)?")
 
@@ -143,7 +147,7 @@ def parse_identity(data: bytes) -> DirectoryIdentity:
 def require_readable_format(format: int, what: str, *, remedy: str) -> None:
     """Raise `StorageError` with reason `foreign` unless this release reads a format version."""
     if format not in READABLE_FORMATS:
-        origin = "a later release" if format > FORMAT else "microos 0.4 or earlier"
+        origin = "a later release" if format > FORMAT else "microos 0.5 or earlier"
         raise StorageError(
             f"{what} is from {origin} (format version {format}), but this release only reads "
             f"versions {READABLE_FORMATS[0]} to {FORMAT}; {remedy}",

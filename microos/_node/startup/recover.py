@@ -21,7 +21,6 @@ from microos._kernel.storage.files import CorruptionError, DirectoryIdentity, lo
 from microos._kernel.storage.salvage import SalvagedLog, salvage_identity, salvage_log
 from microos._kernel.storage.system import SystemDisk
 from microos._kernel.storage.unsupported import reject_unsupported_directory
-from microos._kernel.storage.upgrade import require_replayable
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.errors import StorageError
@@ -54,7 +53,6 @@ async def recover_in_runtime(
 ) -> RecoveryReport:
     """Like `recover`, but use the disk of the given runtime."""
     identity = await _identity(runtime.disk)
-    await require_replayable(runtime.disk, identity)
     log = await salvage_log(runtime.disk, identity)
     # No vote carries over to the new epoch, so a node can take back the ID that it gave up in a
     # quarantine. The state still knows it by that one.

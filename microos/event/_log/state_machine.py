@@ -62,7 +62,7 @@ class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
     closes_old_chunk: bool = False
-    """Only false in the logs of 0.5, which must replay to the same chunks as they did then."""
+    """A directory of 0.6 may have entries without it, which must replay to the same chunks."""
     wall: ClockTime | None = None
     """The publisher's wall clock, which the logs of 0.6 lack."""
 

@@ -3,37 +3,36 @@
 A failure here means that a change breaks docs/reference/compatibility.md, so fix the code and leave
 the saved bytes alone. Deliberate changes to messages go into the release's `changes.toml`. Only
 the names of classes may be edited in `messages.json`.
+
+A release doesn't rewrite a directory that it takes over, so `0.6.0-from-0.5.0` is a directory of
+0.5.0 that 0.6.0 has opened and backed up, with the old messages that it may still contain.
 """
 
 from __future__ import annotations
 
 import json
 import tarfile
-from collections.abc import Callable
 from enum import Enum
-from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-import trio
 
 import microos
 from microos._base.encoding.codec import encode_in_order
 from microos._base.types import BootId
 from microos._kernel.net import wire
 from microos._kernel.storage import files
-from microos._node.startup.recover import recover
 from microos.blocking import Node
-from microos.errors import RejectedError, RemoteProtocolError, StorageError
+from microos.errors import RejectedError, RemoteProtocolError
 from tests.project.compatibility.messages import describe, message_types
 from tests.support import saved_shop as shop
 
 SAVED = sorted(path for path in Path(__file__).parent.glob("[0-9]*") if path.is_dir())
 
-UNSUPPORTED = Path(__file__).with_name("0.4.0")
+UNSUPPORTED = Path(__file__).with_name("0.5.0")
 """The last release whose files must be rejected."""
 
 RELEASES = [path for path in SAVED if path != UNSUPPORTED]
@@ -85,15 +84,6 @@ def load(path: Path) -> Any:
 def unpack(release: Path, directory: Path) -> None:
     with tarfile.open(release / "data.tar.xz") as archive:
         archive.extractall(directory, filter="data")
-
-
-def start_node(directory: Path) -> None:
-    with shop.open_node(directory):
-        pass
-
-
-def recover_cluster(directory: Path) -> None:
-    trio.run(partial(recover, directory, confirmed=True))
 
 
 def assert_has_the_saved_data(node: Node, fencing_token: int) -> None:
@@ -155,30 +145,11 @@ def test_a_new_cluster_restores_a_saved_backup(release: Path, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("use", [start_node, recover_cluster])
-def test_an_unsupported_data_directory_is_rejected_and_left_untouched(
-    use: Callable[[Path], None], tmp_path: Path
-) -> None:
-    def contents() -> dict[str, bytes]:
-        # The lock file only says who has last tried to use the directory.
-        paths = [path for path in tmp_path.rglob("*") if path.is_file() and path.name != "lock"]
-        return {path.name: path.read_bytes() for path in paths}
-
-    unpack(UNSUPPORTED, tmp_path)
-    before = contents()
-
-    with pytest.raises(StorageError, match=r"0\.4 or earlier.*one minor version at a time"):
-        use(tmp_path)
-
-    assert contents() == before
-
-
-@pytest.mark.slow
 def test_an_unsupported_backup_is_rejected_and_changes_nothing(tmp_path: Path) -> None:
     with shop.open_node(tmp_path) as node:
         node.config.set("log", "ours")
 
-        with pytest.raises(RejectedError, match=r"0\.4 or earlier.*one minor version at a time"):
+        with pytest.raises(RejectedError, match=r"0\.5 or earlier.*one minor version at a time"):
             node.restore((UNSUPPORTED / "backup").read_bytes(), timeout=shop.TIMEOUT)
 
         assert node.config.read_latest("log").value == "ours"

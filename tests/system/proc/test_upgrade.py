@@ -6,10 +6,11 @@ through which they import microos. The application has no secret, and the daemon
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
+import signal
 import subprocess
-import tarfile
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -18,7 +19,6 @@ import pytest
 
 from microos._base.security.keyring import format_key
 from tests.support import previous_release
-from tests.support import saved_shop as saved
 from tests.support.guides import ROOT, blocks, runbook_steps
 from tests.support.processes import TIMEOUT, eventually, free_port
 from tests.system.proc.machines import HEALTH_CHECK_TIMEOUT, Machine
@@ -26,6 +26,7 @@ from tests.system.proc.machines import HEALTH_CHECK_TIMEOUT, Machine
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
 PATIENCE = 4 * TIMEOUT
+SERVER = "env -u MICROOS_NODE MICROOS_DATA_DIR=data uvicorn shop:app"
 
 
 class Host(Machine):
@@ -70,11 +71,6 @@ class Host(Machine):
             else:
                 self.run(re.sub(r"/var/lib/\w+", "./data", command))
 
-    def stored_files(self) -> dict[str, bytes]:
-        """Return the data directory's files, except for the one that names its last user."""
-        paths = filter(Path.is_file, (self.path / "data").iterdir())
-        return {path.name: path.read_bytes() for path in paths if path.name != "lock"}
-
     def wait_for(self, text: str, count: int = 1) -> None:
         eventually(lambda: self.log.count(text) >= count, f"the log has {text}", timeout=PATIENCE)
 
@@ -98,23 +94,26 @@ def daemons(old: Path, tmp_path: Path) -> Iterator[list[Host]]:
         host.close()
 
 
-def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: Path) -> None:
+def serve_the_readme_application(web: Host) -> None:
     shop = blocks("../../README.md", "python")["shop.py"]
     shop = shop.replace("install(app, stock)", "install(app, stock, *SERVICES)")
     (web.path / "shop.py").write_text(f"from upgraded_app import SERVICES\n{shop}")
     web.settings["node"] = "./data"
-    server = "env -u MICROOS_NODE MICROOS_DATA_DIR=data uvicorn shop:app"
-    web.unit = f"{server} --workers 2 --port {web.port}"
+    web.unit = f"{SERVER} --workers 2 --port {web.port}"
     web.unit += f" --timeout-worker-healthcheck {HEALTH_CHECK_TIMEOUT}"
-    stop, start, wait = runbook_steps("upgrade.md", "An embedded application")
-
     web.follow("systemctl start")
     web.wait_for("startup complete", 2)
+
+
+def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: Path) -> None:
+    stop, start, wait = runbook_steps("upgrade.md", "An embedded application")
+
+    serve_the_readme_application(web)
     assert web.run_client("store") == old
     assert web.request("POST", "/orders", {"item": "book", "count": 2}) == {"left": 98}
 
     # This is what a worker meets that is recycled after `pip install`.
-    early = web.launch(f"PYTHONPATH={ROOT} {server} --port {free_port()} 2>&1")
+    early = web.launch(f"PYTHONPATH={ROOT} {SERVER} --port {free_port()} 2>&1")
     assert "runs an incompatible release" in early.communicate(timeout=PATIENCE)[0]
 
     web.follow(*stop, *start)
@@ -127,7 +126,7 @@ def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: P
     web.install(old)
     rejection = web.run("microos-node --data-dir data --bind 127.0.0.1:0 2>&1", status=1)
     assert "format version" in rejection
-    web.unit = f"{server} --port {web.port}"
+    web.unit = f"{SERVER} --port {web.port}"
     [go_back] = runbook_steps("upgrade.md", "Going back")
     web.follow(*go_back, "systemctl start")
     web.wait_for("Uvicorn running", 3)
@@ -173,47 +172,44 @@ def test_three_daemons_keep_their_data(daemons: list[Host], web: Host, old: Path
     assert web.run_client("check") == ROOT.resolve() / "microos"
 
 
-def assert_is_rejected(host: Host, problem: str) -> None:
-    """Check that a daemon, a recovery and a worker's agent all leave the directory as it is."""
-    before = host.stored_files()
-    with_agent = "env -u MICROOS_NODE MICROOS_AGENT=true MICROOS_DATA_DIR=data"
-    for command in (
-        host.unit,
-        "microos-node recover --data-dir data --yes",
-        f"{with_agent} microos run upgraded_app:office",
-    ):
-        assert problem in host.run(f"{command} 2>&1", status=1)
-    assert host.stored_files() == before
-
-
-def test_a_cluster_that_began_with_0_4_is_rejected_until_its_data_is_moved(
-    web: Host, old: Path
-) -> None:
-    with tarfile.open(ROOT / "tests/project/compatibility/0.4.0/data.tar.xz") as archive:
-        archive.extractall(web.path / "data", filter="data")
-    web.settings |= {"cluster": saved.CLUSTER, "secret": format_key(saved.KEY), "node": "./data"}
+def test_a_backup_of_the_old_release_is_restored_but_not_the_reverse(web: Host, old: Path) -> None:
+    web.settings |= {"cluster": "shop", "secret": format_key(bytes(range(32))), "node": "./data"}
     web.unit = f"microos-node --name a --data-dir data --bind 127.0.0.1:{web.port}"
-    back_up, move, restore = runbook_steps("upgrade.md", "If the cluster has ever run 0.4")
-
-    web.follow("pip install")
-    assert_is_rejected(web, "from microos 0.4 or earlier")
-
-    web.install(old)
     web.follow("systemctl start")
     web.wait_for("node.ready")
-    web.follow("systemctl stop", "pip install")
-    assert_is_rejected(web, "log entries of microos 0.4")
+    worker = web.launch("exec microos run upgraded_app:office >&2")
+    assert web.run_client("store") == old
+    web.run("microos backup --events old.backup")
+    worker.terminate()
+    worker.wait(PATIENCE)
 
+    web.follow("systemctl stop", "mv data data.old", "pip install", "systemctl start")
+    web.follow("until microos doctor --level critical; do sleep 1; done")
+    web.run("microos restore old.backup --yes")
+    worker = web.launch("exec microos run upgraded_app:office upgraded_app:mailer >&2")
+    assert web.run_client("check_durable") == ROOT.resolve() / "microos"
+    web.run("microos backup --events new.backup")
+    worker.terminate()
+    worker.wait(PATIENCE)
+
+    web.follow("systemctl stop", "mv data data.new")
     web.install(old)
-    web.follow("systemctl start")
-    web.wait_for("node.ready", 2)
-    web.follow(*back_up, *move)
-    web.wait_for("node.ready", 3)
-    web.follow(*restore, "systemctl stop")
+    web.follow("systemctl start", "until microos doctor --level critical; do sleep 1; done")
+    assert "from a later release" in web.run("! microos restore new.backup --yes 2>&1")
+    web.run("microos restore old.backup --yes")
+    assert "600" in web.run("microos config get limits")
 
-    with saved.open_node(web.path / "data", saved.mailer) as node:
-        for stage in saved.STAGES:
-            assert node.config.get(f"{stage}.password") == saved.PASSWORD
-            assert node.tasks.get(f"done-{stage}").status().state == "succeeded"
-        assert node.tasks.get("pending").result(timeout=TIMEOUT) == "receipt for pending"
-        assert saved.handled.get(timeout=TIMEOUT) == saved.order("pending")
+
+def test_an_old_worker_cannot_replace_its_agent_after_an_upgrade_in_place(web: Host) -> None:
+    serve_the_readme_application(web)
+    assert web.request("POST", "/orders", {"item": "book", "count": 2}) == {"left": 98}
+    stop, start, wait = runbook_steps("upgrade.md", "An embedded application")
+
+    web.follow("pip install")
+    os.kill(web.holder(), signal.SIGKILL)
+    web.wait_for("ModuleNotFoundError")
+
+    web.follow(*stop, *start)
+    web.wait_for("startup complete", 4)
+    web.follow(*wait)
+    assert web.request("POST", "/orders", {"item": "book"}) == {"left": 97}

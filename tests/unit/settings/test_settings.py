@@ -175,11 +175,6 @@ def test_a_mistyped_variable_suggests_a_variable() -> None:
     )
 
 
-def test_a_removed_setting_is_not_mistaken_for_a_typo() -> None:
-    with pytest.raises(SettingsError, match=r"PRE_VOTE\): no longer configurable; remove it$"):
-        Settings.load(environment={"MICROOS_RAFT__PRE_VOTE": "true"})
-
-
 def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
     file = tmp_path / "some.toml"
     file.write_text('nmae = "x"\nraft = 1\n[gossip]\nprobe_interval = "often"\n')
