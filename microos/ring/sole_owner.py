@@ -117,9 +117,7 @@ class GuessedPut(PutOperation, eq=False, kw_only=True):
         self.entry = NO_VERSION + self.entry[VERSION_SIZE:]
 
     def _clock_received(self, owner: ReplicaOwner, response: ReplicaResponse, now: float) -> None:
-        # An owner that runs an earlier release sends only the entry.
-        highest = max(response.promised, version_of(response.entry))
-        if self._is_unchecked and highest > version_of(self.entry):
+        if self._is_unchecked and response.promised > version_of(self.entry):
             # Either the guess was too low, or it was stored and then overwritten.
             self._is_version_unusable = True
             self._fail(now)

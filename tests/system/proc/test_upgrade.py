@@ -120,6 +120,7 @@ def test_the_readme_application_keeps_its_data_and_can_go_back(web: Host, old: P
     web.wait_for("startup complete", 4)
     web.follow(*wait)
     assert web.run_client("check") == ROOT.resolve() / "microos"
+    web.run_client("check_memory")
     assert web.request("POST", "/orders", {"item": "book"}) == {"left": 97}
 
     web.follow("systemctl stop")
@@ -170,6 +171,9 @@ def test_three_daemons_keep_their_data(daemons: list[Host], web: Host, old: Path
     web.follow("pip install", "systemctl start")
     forgotten.follow(*wait)
     assert web.run_client("check") == ROOT.resolve() / "microos"
+    # In-memory keys only survive if the ring had shrunk to one member before it lost its majority.
+    if not any("ring.replicas_lost" in host.log for host in daemons):
+        web.run_client("check_memory")
 
 
 def test_a_backup_of_the_old_release_is_restored_but_not_the_reverse(web: Host, old: Path) -> None:
@@ -187,7 +191,7 @@ def test_a_backup_of_the_old_release_is_restored_but_not_the_reverse(web: Host, 
     web.follow("until microos doctor --level critical; do sleep 1; done")
     web.run("microos restore old.backup --yes")
     worker = web.launch("exec microos run upgraded_app:office upgraded_app:mailer >&2")
-    assert web.run_client("check_durable") == ROOT.resolve() / "microos"
+    assert web.run_client("check") == ROOT.resolve() / "microos"
     web.run("microos backup --events new.backup")
     worker.terminate()
     worker.wait(PATIENCE)

@@ -79,25 +79,23 @@ def store() -> None:
     print(RELEASE)
 
 
-def check() -> None:
-    """Find everything that `store` has left."""
+def check_memory() -> None:
+    """Find the in-memory key, which a node saves if it is the only member when it stops."""
     with microos.blocking.open(client=True) as node:
         node.wait_ready(TIMEOUT)
         carts = node.kv.bucket("carts", int)
-        # The last node to stop has saved the in-memory keys.
         eventually(lambda: carts.get("ann") == 1, "the key is restored", timeout=TIMEOUT)
-        for number in range(10):  # No slot may still be waiting for an old process.
-            carts.put(str(number), number)
-    check_durable()
 
 
-def check_durable() -> None:
-    """Find what a backup has too, and wait for the new release to finish its work."""
+def check() -> None:
+    """Find the durable data of `store`, and wait for the new release to finish its work."""
     with microos.blocking.open(client=True) as node:
         node.wait_ready(TIMEOUT)
         assert node.kv.bucket("prices", int, durable=True).get("book") == 12
         assert node.config.get("limits") == {"per_minute": 600}
         assert set(node.auth.accounts.authenticate("ann", PASSWORD).scopes) == {"orders:read"}
+        for number in range(10):  # No slot may still be waiting for an old process.
+            node.kv.bucket("carts", int).put(str(number), number, timeout=TIMEOUT)
 
         # Events with one key are handled in order, so a lost offset would repeat the first.
         node.events.topic("order.placed", str).publish("after", key="ann")
