@@ -7,7 +7,7 @@ peer, and a paler one for plain Redis if that is a different system.
 
 docs/comparison.md quotes a claim's first ratio as `0.50<!-- kv.put.1.asyncio -->`, and its ratio to
 plain Redis as `0.25<!-- kv.put.1.asyncio, plain -->`. The words around these figures must be true
-whether a ratio is above or below 1.
+whether a ratio is above or below 1. Its table of missed goals comes from all saved results.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import re
 from math import ceil, floor, log2
 from pathlib import Path
 
+import _goals
 import msgspec
 
 ROOT = Path(__file__).parents[1]
@@ -31,6 +32,7 @@ COMPARISON = ROOT / "docs" / "comparison.md"
 CHART = ROOT / "docs" / "images" / "ratios.svg"
 
 TABLE_HEADER = "| Operation | Peer | microos |\n|---|---|---|\n"
+LOSSES_HEADER = "| Benchmark | Missed goal |\n|---|---|\n"
 TABLE_ROWS = {
     # The operation, its claim, and whether the peer is plain Redis rather than the closest one.
     "On one machine": (
@@ -154,6 +156,7 @@ IDLE_MEMORY = re.compile(r"idle\.mb_per_node +([\d.]+) MB")
 WORKER_MEMORY = re.compile(r"Memory in MiB, steady worker \d+ +[\d.]+ +([\d.]+)")
 AGENT_MEMORY = re.compile(r"Memory in MiB, steady agent \d+ +[\d.]+ +([\d.]+)")
 TABLE = re.compile(re.escape(TABLE_HEADER) + r"(\|.*\n)*")
+LOSSES = re.compile(re.escape(LOSSES_HEADER) + r"(\|.*\n)*")
 QUOTE = re.compile(r"\d+\.\d+(?=<!-- (?P<claim>[\w.]+)(?P<plain>, plain)? -->)")
 
 
@@ -195,6 +198,15 @@ def update_quotes(page: str, claims: dict[str, list[Bar]]) -> str:
         return _format_ratio(bar.ratio)
 
     return QUOTE.sub(figure, page)
+
+
+def update_losses(page: str) -> str:
+    """Return the text of the comparison, with a row for each goal that a saved result misses."""
+    table = LOSSES_HEADER
+    for result in sorted(RESULTS.glob("*.txt")):
+        for goal in _goals.missed(result.stem, result.read_text(encoding="utf-8")):
+            table += f"| [{result.stem}](../benchmarks/results/{result.name}) | {goal} |\n"
+    return LOSSES.sub(table, page)
 
 
 def update_table(page: str, claims: dict[str, list[Bar]]) -> str:
@@ -341,6 +353,7 @@ def save() -> None:
     CHART.write_text(render(claims), encoding="utf-8")
     for page, update in ((README, update_table), (COMPARISON, update_quotes)):
         page.write_text(update(page.read_text(encoding="utf-8"), claims), encoding="utf-8")
+    COMPARISON.write_text(update_losses(COMPARISON.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -27,6 +27,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+import _goals
 import _harness
 from _chart import RESULTS
 
@@ -163,7 +164,7 @@ def run(
     default_cases: Sequence[str],
     measure: Callable[[Trial], list[Row]],
 ) -> int:
-    """Measure what the command line selects, and return 1 if a goal was missed.
+    """Measure what the command line selects, and report the goals that were missed.
 
     Args:
         result: The name of the file in `results/`.
@@ -192,7 +193,6 @@ def run(
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(OPEN_FILES, hard_limit), hard_limit))
     about = _harness.machine()
-    status = 0
     for case, side in selected:
         folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
         with confined_to(LOAD_CORES), ExitStack() as stack:
@@ -201,20 +201,20 @@ def run(
             rows = [Row(row.text) for row in rows]
         paragraph = "\n  ".join([f"{case} on {side}", about, *map(_format, rows)])
         print(paragraph, end="\n\n", flush=True)
+        _goals.report(Path(result).stem, paragraph)
         if options.save:
             _save(paragraph, RESULTS / result)
         if all(row.is_met for row in rows):
             shutil.rmtree(folder)
         else:
             print(f"The logs are in {folder}\n", file=sys.stderr)
-            status = 1
-    return status
+    return 0
 
 
 def _format(row: Row) -> str:
     if not row.goal:
         return row.text
-    return f"{row.text:<60}  goal: {row.goal}" + ("" if row.is_met else "  MISSED")
+    return f"{row.text:<60}  goal: {row.goal}" + ("" if row.is_met else _goals.MARK)
 
 
 def _save(paragraph: str, path: Path) -> None:

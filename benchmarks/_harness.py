@@ -4,6 +4,9 @@ A "side" is one of the systems under test. Its servers run for the whole benchma
 generator is a process that reads `IN_FLIGHT SECONDS [OPERATION]` lines from stdin and responds to
 each with a JSON-encoded `Round`. The sides take turns, so that background load on the machine
 affects both alike. Only ratios within a single run are meaningful.
+
+The previous release takes its turns too (`_previous.py`), and a benchmark fails if it has become
+much slower than that (`_regressions.py`).
 """
 
 from __future__ import annotations
@@ -24,12 +27,18 @@ from math import ceil
 from pathlib import Path
 from typing import Protocol
 
+import _chart
+import _goals
+import _previous
 import _regressions
+import _slowdown
 import msgspec
-from _chart import RESULTS
 
 SEED = 1
 HOST = "127.0.0.1"
+
+SUSPECT_SECONDS_MIN = 2.0
+"""The least length of the further rounds of a row that looks slower than it was."""
 
 
 Work = Callable[[int], Awaitable[object]]
@@ -82,6 +91,8 @@ class Comparison(msgspec.Struct, frozen=True):
     claim: Claim
     ours: Round
     peer: Round
+    shares: list[float]
+    """Our speed relative to the previous release's, in each pair of rounds."""
 
     @property
     def ratio(self) -> float:
@@ -302,27 +313,73 @@ def measure(
     seconds: float,
     report: Callable[[str], None] = report_progress,
 ) -> list[Comparison]:
-    """Measure all claims in `rounds` rounds of `seconds`, alternating between both sides.
+    """Measure all claims in `rounds` rounds of `seconds`, alternating between the sides.
 
     Claims that need the same side at the same concurrency share one measurement per round.
     """
-    for name, side in sides.items():
-        most = max(claim.in_flight for claim in claims if name in (claim.ours, claim.peer))
-        side.round(most, min(1.0, seconds))  # Warm up.
+    named = {claim.name: claim for claim in claims}
+    shares: _regressions.Shares = {name: [] for name in named}
     found: dict[tuple[str, int], list[Round]] = {}
-    for number in range(rounds):
-        for claim in claims:
-            rates = []
-            for name in (claim.ours, claim.peer):
-                kept = found.setdefault((name, claim.in_flight), [])
-                if len(kept) == number:
-                    kept.append(sides[name].round(claim.in_flight, seconds))
-                rates.append(f"{name} {kept[-1].per_second:8.0f}/s")
-            report(f"round {number + 1}  {claim.name:<22} {'  '.join(rates)}")
+
+    def measure_pair(claim: Claim, number: int, seconds: float) -> tuple[Round, float | None]:
+        """Return our round, and its share of the previous release's speed if that has the claim."""
+        # A round may leave work behind that slows the next one, so the order alternates.
+        name, is_first = compared.get((claim.ours, claim.in_flight)), number % 2 == 0
+        rate = previous.rate(name, seconds) if name and not is_first else None
+        with _slowdown.if_planted(spared=previous.pid):
+            ours = sides[claim.ours].round(claim.in_flight, seconds)
+        if name and is_first:
+            rate = previous.rate(name, seconds)
+        return ours, None if rate is None else ours.per_second / rate
+
+    def measure_suspects(names: list[str]) -> dict[str, float]:
+        # These rounds stay out of the table, where the peer would have nothing to match them.
+        more = {}
+        for name in names:
+            _, share = measure_pair(
+                named[name], len(shares[name]), max(seconds, SUSPECT_SECONDS_MIN)
+            )
+            assert share is not None
+            more[name] = share
+        return more
+
+    with _previous.running(list(named)) as previous:
+        compared = {(named[name].ours, named[name].in_flight): name for name in previous.claims}
+        for name, side in sides.items():
+            most = max(claim.in_flight for claim in claims if name in (claim.ours, claim.peer))
+            side.round(most, min(1.0, seconds))  # Warm up.
+
+        for number in range(rounds):
+            pairs: dict[tuple[str, int], tuple[Round, float | None]] = {}
+            for claim in claims:
+                key = claim.ours, claim.in_flight
+                if key not in pairs:
+                    pairs[key] = measure_pair(claim, number, seconds)
+                ours, share = pairs[key]
+                if share is not None and len(shares[claim.name]) == number:
+                    shares[claim.name].append(share)
+
+                rates = []
+                for name in (claim.ours, claim.peer):
+                    kept = found.setdefault((name, claim.in_flight), [])
+                    if len(kept) == number:
+                        is_ours = name == claim.ours
+                        kept.append(
+                            ours if is_ours else sides[name].round(claim.in_flight, seconds)
+                        )
+                    rates.append(f"{name} {kept[-1].per_second:8.0f}/s")
+                if share is not None:
+                    rates.append(f"{_previous.version()} {ours.per_second / share:8.0f}/s")
+                report(f"round {number + 1}  {claim.name:<22} {'  '.join(rates)}")
+        _regressions.pursue_suspects(shares, measure_suspects, _regressions.ROUND_PAIRS_MAX)
+
     medians = {key: median_of(kept) for key, kept in found.items()}
     return [
         Comparison(
-            claim, medians[claim.ours, claim.in_flight], medians[claim.peer, claim.in_flight]
+            claim,
+            medians[claim.ours, claim.in_flight],
+            medians[claim.peer, claim.in_flight],
+            shares[claim.name],
         )
         for claim in claims
     ]
@@ -407,7 +464,7 @@ def parse_options(
         rounds=given.rounds or (2 if given.quick else 5),
         seconds=seconds / 2 if given.quick else seconds,
         json=given.json,
-        save=given.save,
+        save=given.save and not _slowdown.IS_PLANTED,
         selected=selected,
     )
 
@@ -423,19 +480,25 @@ def publish(
     """Print the results, and if requested save them as `result` and redraw the chart.
 
     If only some of the `claims` were measured, they replace their rows in the saved table, and a
-    footnote says that they come from another run. A regression ends the process with status 1.
+    footnote says that they come from another run. A regression saves nothing, and ends the
+    process with status 1.
     """
     text = _paragraphs(f"{about}\n{options.method}", table(found), footnote)
     print("\n".join(map(as_json, found)) if options.json else f"\n{text}")
-    path = RESULTS / result
-    if options.save and len(found) < len(claims):
+    path = _chart.RESULTS / result
+    _goals.report(path.stem, text)
+    _regressions.conclude({each.claim.name: each.shares for each in found})
+    if not options.save:
+        return
+    if len(found) < len(claims):
         header, saved, *footnotes = path.read_text(encoding="utf-8").strip().split("\n\n")
         names = ", ".join(dict.fromkeys(each.claim.name for each in found))
         origin = f"From a later run ({options.method}): {names}"
         text = _paragraphs(
             header, _merge(saved, table(found), claims), *footnotes, origin, footnote
         )
-    _regressions.conclude(table(found), path, text if options.save else None)
+    path.write_text(text, encoding="utf-8")
+    _chart.save()
 
 
 def _paragraphs(*paragraphs: str) -> str:

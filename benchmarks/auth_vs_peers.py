@@ -39,6 +39,9 @@ from pathlib import Path
 from timeit import Timer
 from typing import Any
 
+import _chart
+import _goals
+import _previous
 import _regressions
 import casbin  # type: ignore[import-not-found, import-untyped, unused-ignore]
 import joserfc.jwk
@@ -251,7 +254,11 @@ def main() -> int:
     head = f"{'claim':<20} {'ours':>11} {'peer':>11} {'ratio':>8} {'goal':>6}"
     text = "\n".join([about, "", head, *decisions(), *tokens(), *asyncio.run(calls()), ""])
     print(text)
-    _regressions.conclude(text, RESULT, text if options.save else None)
+    _goals.report(RESULT.stem, text)
+    _regressions.compare_runs(text, _previous.run_previous(), _regressions.speeds_against_peers)
+    if options.save:
+        RESULT.write_text(text, encoding="utf-8")
+        _chart.save()
     return 0
 
 

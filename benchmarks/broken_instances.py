@@ -17,7 +17,7 @@ run complete nodes. One minute at 2 calls per second is mostly noise, so those r
 
 The second table has no broken instance, so load must stay even and a canary must keep its share.
 In the third, one of two instances is slow, and then recovers. It uses the router alone.
-The exit status is 1 if any row misses its goal.
+A row that misses its goal is marked.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from itertools import product
 from pathlib import Path
 from statistics import mean
 
+import _goals
 import trio
 
 import microos
@@ -233,17 +234,15 @@ def main() -> int:
         f"{QUIET_MINUTES} minutes; round robin: calculated\n",
     ]
     print(*lines, sep="\n")
-    status = 0
     seed = options.seed
     for table in (one_broken(sizes, seed), none_broken(seed), one_slow_of_two(seed)):
         for line, is_met in table:
-            lines.append(line if is_met else f"{line}  MISSED")
+            lines.append(line if is_met else line + _goals.MARK)
             print(lines[-1], flush=True)
-            if not is_met:
-                status = 1
+    _goals.report(RESULT.stem, "\n".join(lines))
     if options.save:
         RESULT.write_text("\n".join([*lines, ""]), encoding="utf-8")
-    return status
+    return 0
 
 
 if __name__ == "__main__":

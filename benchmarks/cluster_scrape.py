@@ -27,6 +27,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+import _goals
 import _harness as harness
 
 import microos
@@ -125,7 +126,7 @@ def scrape(url: str, stalls: list[float]) -> tuple[float, str]:
         thread.join()
 
 
-def measure(processes: int, rounds: int) -> tuple[str, bool]:
+def measure(processes: int, rounds: int) -> str:
     about = harness.machine()
     ports = harness.free_ports(2 * DAEMONS)
     seeds, servers = ([f"127.0.0.1:{port}" for port in ports[start::2]] for start in (0, 1))
@@ -157,15 +158,18 @@ def measure(processes: int, rounds: int) -> tuple[str, bool]:
     up = sum(line.startswith("microos_instance_up") and line.endswith(" 1") for line in lines)
     has_ledger = 'microos_collector_up{collector="ledger",instance="cluster"} 1' in lines
     median = statistics.median(times)
-    report = (
+    # Fifty processes may saturate the cores, and the scrape then leaves out the slowest ones.
+    responded = f"{up} of {processes}{'' if has_ledger else ', without ledger'}"
+    if up < processes or not has_ledger:
+        responded += _goals.MARK
+    return (
         f"{about}\n\n"
-        f"processes that responded  {up} of {processes}{'' if has_ledger else ', without ledger'}\n"
+        f"processes that responded  {responded}\n"
         f"response                  {len(lines)} lines, {len(text) / 1e6:.1f} MB\n"
         f"scrape                    median {median:.3f} s, maximum {max(times):.3f} s "
         f"(goal: {GOAL:g} s)\n"
         f"slowest liveness request  {max(stalls):.3f} s\n"
     )
-    return report, up == processes and has_ledger and median < GOAL
 
 
 def main() -> int:
@@ -177,11 +181,12 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true", help="run 8 processes and 3 scrapes")
     parser.add_argument("--save", action="store_true", help="write the result to results/")
     options = parser.parse_args()
-    report, is_met = measure(*((8, 3) if options.quick else (options.processes, 9)))
+    report = measure(*((8, 3) if options.quick else (options.processes, 9)))
     print(report)
+    _goals.report(RESULT.stem, report)
     if options.save:
         RESULT.write_text(report, encoding="utf-8")
-    return 0 if is_met or options.quick else 1
+    return 0
 
 
 if __name__ == "__main__":

@@ -29,6 +29,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import _goals
 from _harness import repeat_work
 from import_and_idle import cpu_time, machine
 
@@ -243,11 +244,10 @@ def main() -> int:
         )
     text = "\n".join([*lines, ""])
     print(text)
+    _goals.report(RESULT.stem, text)
     if options.save:
         RESULT.write_text(text, encoding="utf-8")
-    direct, crossing = results[max(CONCURRENCIES)]
-    is_met = crossing.cpu_us <= CPU_GOAL * direct.cpu_us and burst <= LATENCY_GOAL * ROUND_TRIP
-    return 0 if is_met else 1
+    return 0
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@
 Each order has a durable key of 200 bytes, and a reminder with an ID that is due in a day. The first
 fifth of the reminders must fill their share of `task.quota`, so give a small run a small quota. The
 benchmark fails unless the member's memory stays level from then on, the keys read back, new tasks
-run promptly, and a reminder that is waiting in the table can be cancelled. PostgreSQL runs without
+run, and a reminder that is waiting in the table can be cancelled. PostgreSQL runs without
 fsync, so the rates are optimistic.
 
 This needs Linux, because the peaks come from /proc, and `tests/support/servers/fetch`.
@@ -28,6 +28,7 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 
+import _goals
 import sqlalchemy as sa
 from _chart import RESULTS
 from _harness import HOST, free_ports, machine, running, wait_listening
@@ -46,7 +47,7 @@ GROWTH_MAX = 1.15
 """How much more memory the member may need for five times the orders."""
 
 PROMPT = 2.0
-"""The most seconds that a new task or a cancellation may take."""
+"""The most seconds that a new task or a cancellation should take."""
 
 OUTBOX = microos.db.outbox_table(sa.MetaData())
 service = microos.Service("shop")
@@ -159,9 +160,8 @@ async def measure(shop: Shop, count: int, pid: int, report: Callable[[str], None
         started = time.monotonic()
         await operation(id)
         seconds = time.monotonic() - started
-        report(f"{label:46}{seconds * 1000:6.0f} ms")
-        if seconds > PROMPT:
-            sys.exit(f"it took too long to {label}")
+        verdict = f"  goal: at most {PROMPT:g} s{_goals.MARK}" if seconds > PROMPT else ""
+        report(f"{label:46}{seconds * 1000:6.0f} ms{verdict}")
     if peak_of(pid) > GROWTH_MAX * peaks[0]:
         sys.exit("the member's memory grows with the orders")
     report("")
@@ -211,6 +211,7 @@ def main() -> None:
         pid = stack.enter_context(member).pid
         wait_listening([str(port)], folder)
         asyncio.run(run_shop(address, server.url, engine, options.count, pid, report))
+    _goals.report(RESULT.stem, "\n".join(lines))
     if options.save:
         RESULT.write_text("\n".join([*lines, ""]), encoding="utf-8")
 

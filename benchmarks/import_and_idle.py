@@ -20,15 +20,16 @@ all of its features when it opens. To show that first use adds little, a client'
 gives the totals after one call and after a subsequent read.
 
 The budget of each claim is what the previous release needs in the same run. Lower is better.
+The benchmark fails if a claim stays far above it (see `_regressions.py`).
 """
 
 from __future__ import annotations
 
 import argparse
-import compileall
 import json
 import os
 import platform
+import re
 import shutil
 import signal
 import subprocess
@@ -38,9 +39,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import _previous
+import _regressions
 import msgspec
 
-from tests.support import previous_release
 from tests.support.processes import Processes
 
 TRIES = 10
@@ -48,9 +50,7 @@ NODES = 5
 SETTLE = 10.0
 """Seconds to let the newly formed cluster settle before measuring."""
 
-
-IS_BASELINE = "BENCHMARK_IS_BASELINE"
-"""A variable that keeps the previous release from measuring the one before it."""
+ROW = re.compile(r"^(\w+\.\S+) +([\d.]+) ", re.MULTILINE)
 
 RESULT = Path(__file__).parent / "results" / "import_and_idle.txt"
 SHOP = Path(__file__).parents[1] / "examples" / "shop"
@@ -134,17 +134,12 @@ class Cost(msgspec.Struct, frozen=True):
     detail: str
 
 
-def measure_previous_release(*, is_quick: bool) -> dict[str, float]:
-    """Run that release's own copy of this benchmark, and return its value for each claim."""
-    with tempfile.TemporaryDirectory(prefix="microos-bench-") as folder:
-        root = previous_release.unpack(".", Path(folder))
-        compileall.compile_dir(root / "microos", quiet=1)  # Installation would do this too.
-        command = [sys.executable, "benchmarks/import_and_idle.py", "--json"]
-        if is_quick:
-            command.append("--quick")
-        environment = {**os.environ, "PYTHONPATH": str(root), IS_BASELINE: "1"}
-        output = subprocess.check_output(command, cwd=root, env=environment, text=True)
-    return {row["claim"]: row["ours"] for row in map(json.loads, output.splitlines())}
+def costs_in(output: str) -> dict[str, float]:
+    return {claim: float(value) for claim, value in ROW.findall(output)}
+
+
+def speeds_in(output: str) -> dict[str, float]:
+    return {claim: 1 / cost for claim, cost in costs_in(output).items()}
 
 
 def measure_opening() -> list[Cost]:
@@ -313,16 +308,15 @@ def main() -> int:
         *measure_dev(),
         *measure_idle(10.0 if options.quick else 30.0, report),
     ]
-    if IS_BASELINE in os.environ:
-        budgets = {each.claim: each.value for each in costs}
-    else:
-        budgets = measure_previous_release(is_quick=options.quick)
+    previous = _previous.run_previous()
+    budgets = {each.claim: each.value for each in costs} | costs_in(previous)
     measurements = [
         Measurement(each.claim, each.value, budgets[each.claim], each.unit, each.detail)
         for each in costs
     ]
-    text = f"{about}; the budget is {previous_release.VERSION}\n\n{table(measurements)}\n"
+    text = f"{about}; the budget is {_previous.version()}\n\n{table(measurements)}\n"
     print("\n".join(map(as_json, measurements)) if options.json else f"\n{text}")
+    _regressions.compare_runs(text, previous, speeds_in)
     if options.save:
         RESULT.write_text(text, encoding="utf-8")
     return 0

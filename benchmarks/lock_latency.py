@@ -19,6 +19,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
+import _goals
 from _harness import always, free_ports, serve_rounds_with_trio, server, worker
 from import_and_idle import Measurement, as_json, machine, table
 
@@ -97,6 +98,7 @@ def main() -> int:
     ]
     text = f"{about}\n\n{table(measurements)}\n"
     print("\n".join(map(as_json, measurements)) if options.json else f"\n{text}")
+    _goals.report(RESULT.stem, text)
     if options.save:
         RESULT.write_text(text, encoding="utf-8")
     return 0

@@ -36,6 +36,9 @@ from timeit import Timer
 from types import SimpleNamespace
 from typing import Any, Self
 
+import _chart
+import _goals
+import _previous
 import _regressions
 import msgspec
 import orjson  # type: ignore[import-not-found, unused-ignore]
@@ -238,7 +241,11 @@ def main() -> int:
     head = f"{'claim':<24} {'ours':>10} {'peer':>10} {'ratio':>6} {'goal':>6}"
     text = "\n".join([about, "", head, *map(measure, claims()), trio.run(measure_calls), ""])
     print(text)
-    _regressions.conclude(text, RESULT, text if options.save else None)
+    _goals.report(RESULT.stem, text)
+    _regressions.compare_runs(text, _previous.run_previous(), _regressions.speeds_against_peers)
+    if options.save:
+        RESULT.write_text(text, encoding="utf-8")
+        _chart.save()
     return 0
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 
+import _goals
 from _harness import HOST, free_ports, machine, running, wait_listening
 from bucket_engines import CART, KEYS, Cart
 from redis import Redis
@@ -76,19 +77,20 @@ def main() -> int:
     extend_path()
     lines = [machine(*(f"{name} {version(name)}" for name in ("redis", "hiredis")))]
     lines += [f"medians of {ROUNDS} rounds", "", "operation      ours  redis-py  ratio"]
-    ratios = []
     with tempfile.TemporaryDirectory(prefix="microos-bench-") as folder, ExitStack() as stack:
         for name, sides in open_sides(stack, Path(folder)).items():
             rounds = [[cpu_us(side) for side in sides] for _ in range(ROUNDS)]
             ours, peer = map(statistics.median, zip(*rounds, strict=True))
-            ratios.append(peer / ours)
             lines.append(f"{name:9}  {ours:5.0f} µs  {peer:5.0f} µs  {peer / ours:5.2f}")
+            if peer / ours < GOAL:
+                lines[-1] += f"  goal: at least {GOAL}{_goals.MARK}"
 
     print(*lines, sep="\n")
+    _goals.report("redis_from_threads", "\n".join(lines))
     if "--save" in sys.argv:
         result = Path(__file__).parent / "results/redis_from_threads.txt"
         result.write_text("\n".join([*lines, ""]))
-    return int(min(ratios) < GOAL)
+    return 0
 
 
 if __name__ == "__main__":

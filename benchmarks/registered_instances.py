@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
+import _goals
 from import_and_idle import cpu_time, machine, private_memory
 
 from microos.testing import Process
@@ -81,7 +82,7 @@ async def wait_until(daemons: Sequence[Process], service: str, health: str) -> f
     return time.monotonic() - started
 
 
-async def measure(daemons: Sequence[Process], interval: float) -> tuple[list[str], bool]:
+async def measure(daemons: Sequence[Process], interval: float) -> list[str]:
     await asyncio.sleep(10)  # Let the new cluster settle.
     lines = [await usage("no instances", daemons)]
 
@@ -111,7 +112,9 @@ async def measure(daemons: Sequence[Process], interval: float) -> tuple[list[str
             f"{fault:<20} the last of {INSTANCES_PER_SERVICE} was out of rotation after "
             f"{delay:.1f} s, or {delay / interval:.2f} intervals"
         )
-    return lines, max(delays) < 2 * interval
+        if delay >= 2 * interval:
+            lines[-1] += f"  goal: fewer than 2{_goals.MARK}"
+    return lines
 
 
 def main() -> int:
@@ -125,13 +128,14 @@ def main() -> int:
 
     with tempfile.TemporaryDirectory() as folder, Processes(Path(folder)) as nodes:
         daemons = nodes.form(3, "--preset", "lan")
-        lines, is_in_time = asyncio.run(measure(daemons, options.interval))
+        lines = asyncio.run(measure(daemons, options.interval))
 
     text = "\n".join([heading, "", *lines, ""])
     print(text)
+    _goals.report(RESULT.stem, text)
     if options.save:
         RESULT.write_text(text, encoding="utf-8")
-    return 0 if is_in_time else 1
+    return 0
 
 
 if __name__ == "__main__":

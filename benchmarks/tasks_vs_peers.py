@@ -52,6 +52,7 @@ sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 
 from itertools import pairwise
 
+import _goals
 import _harness
 import _redis
 import import_and_idle
@@ -71,6 +72,7 @@ from _harness import (
     server,
     worker,
 )
+from _slowdown import children
 from client_vs_peers import client_settings, serve_forever
 from import_and_idle import Measurement, cpu_time
 from pydantic import BaseModel
@@ -307,12 +309,6 @@ class Producer:
         return msgspec.structs.replace(done, per_second=rate)
 
 
-def children(pid: int) -> list[int]:
-    """Return the processes that a process's threads have started."""
-    lists = Path(f"/proc/{pid}/task").glob("*/children")
-    return [int(child) for each in lists for child in each.read_text(encoding="utf-8").split()]
-
-
 def cpu_time_with_children(pid: int) -> float:
     """Include all descendants, because a task's process is the worker's great-grandchild."""
     return cpu_time(pid) + sum(map(cpu_time_with_children, children(pid)))
@@ -418,6 +414,7 @@ def measure_rates(
 def publish_waiting(waiting: list[Measurement], options: Options, about: str) -> None:
     text = f"{about}\n\n{import_and_idle.table(waiting)}\n"
     print("\n".join(map(import_and_idle.as_json, waiting)) if options.json else f"\n{text}")
+    _goals.report("tasks_waiting", text)
     if options.save:
         (RESULTS / "tasks_waiting.txt").write_text(text, encoding="utf-8")
 

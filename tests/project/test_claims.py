@@ -111,26 +111,12 @@ def test_a_ratio_below_one_is_described_as_slower(chart: ModuleType) -> None:
     assert verdicts == ["20× slower", "2.5× slower", "1.3× faster"]
 
 
-@pytest.mark.parametrize(
-    ("row", "noisy", "regressed"),
-    [
-        ("read.1  {}/s  900/s  1.00  1.0/ 2.0 ms  1.0/ 2.0 ms   redis get", 610, 590),
-        ("log.line  {} ns  900 ns  1.00  0.7", 1340, 1360),
-    ],
-)
-@pytest.mark.usefixtures("chart")
-def test_a_benchmark_fails_if_a_ratio_has_fallen_by_more_than_a_third(
-    tmp_path: Path, row: str, noisy: int, regressed: int
-) -> None:
-    regressions = importlib.import_module("_regressions")
-    saved = tmp_path / "saved.txt"
-    saved.write_text(row.format(900))
+def test_the_comparison_lists_the_goals_that_the_saved_results_miss(chart: ModuleType) -> None:
+    page = chart.COMPARISON.read_text(encoding="utf-8")
+    without_rows, tables = chart.LOSSES.subn(chart.LOSSES_HEADER, page)
 
-    regressions.conclude(row.format(noisy), saved, None)
-    with pytest.raises(SystemExit, match=r"fallen from 1\.00 to 0\.66"):
-        regressions.conclude(row.format(regressed), saved, None)
-    for result in ROOT.glob("benchmarks/results/*_vs_peers.txt"):
-        assert regressions.speeds_in(result.read_text(encoding="utf-8")), result
+    assert tables == 1
+    assert chart.update_losses(without_rows) == page, "run benchmarks/_chart.py"
 
 
 def test_a_guarantee_needs_a_test_and_a_marker_needs_a_guarantee(

@@ -11,8 +11,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-VERSION = "0.5.0"
-COMMIT = "f0cd43bf55adf42cae71158fd6fc1264ad7d61bf"
+VERSION = "0.6.0"
+COMMIT = "649cc4c5c0690b446440741ac4b680b6833ac83c"
 
 
 def unpack(path: str, directory: Path) -> Path:
