@@ -39,7 +39,8 @@ class NoisyMachine:
         self.rounds += 1
         drift = exp(0.55 * sin(self.rounds / 20))
         stall = 0.3 if self._random.random() < 0.02 else 1.0
-        return 1000 * speed * drift * stall * 1.5 ** self._random.uniform(-0.5, 0.5)
+        scatter: float = 1.5 ** self._random.uniform(-0.5, 0.5)
+        return 1000 * speed * drift * stall * scatter
 
 
 def compare(
