@@ -66,7 +66,7 @@ CLAIMS = [
     THREE,
 ]
 
-RECYCLED_ROUND_FACTOR = 6
+RECYCLED_ROUND_FACTOR = 4
 """Rounds with recycling are longer, so that each sees every worker replaced."""
 
 
@@ -195,7 +195,7 @@ def compare(claims: list[Claim], options: Options) -> tuple[list[Comparison], st
 
 def main() -> int:
     description = "Compare a Flask site under gunicorn with the same site on Redis."
-    options = _harness.parse_options(description, 2.0, [claim.name for claim in CLAIMS])
+    options = _harness.parse_options(description, 3.0, [claim.name for claim in CLAIMS])
     extend_path()
     packages = (f"{each} {version(each)}" for each in ("redis", "hiredis", "flask", "gunicorn"))
     about = _harness.machine(_redis.version(), *packages)
