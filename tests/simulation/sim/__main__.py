@@ -17,8 +17,10 @@ import random
 import sys
 from pathlib import Path
 
+from microos.testing._sim.simulation import SECOND
 from tests.simulation.sim.seed_runner import run_for, run_seeds, size_of
 from tests.support.simulator.report import Verdict, load, run, run_seed
+from tests.support.simulator.swarm import TAIL_MIN
 
 SECONDS = 20
 
@@ -37,6 +39,11 @@ def main(arguments: list[str] | None = None) -> int:
             parser.error(str(error))
         return _print_verdict(run(found.config, found.plan, printed=options.columns), options)
     seconds = options.seconds or SECONDS
+    if seconds * SECOND <= TAIL_MIN:
+        parser.error(
+            f"--seconds must be more than {TAIL_MIN // SECOND}, because the cluster gets that long "
+            "to recover after the last fault"
+        )
     layer = options.layer or "node"
     if options.minutes is not None:
         if options.seeds is not None or options.fault is not None:

@@ -76,6 +76,7 @@ def draw(seed: int, nodes: int, seconds: int, layer: str) -> tuple[Config, list[
     config.data_paths, config.tasks_ns, config.sagas_ns = [], 0, 0
     config.impatience = 0.0
     config.has_platform_events = False
+    config.overtime = 0  # It was only for the faulty members and the features.
     return config, [fault for fault in plan if fault.kind not in ("fuzz", "hang")]
 
 

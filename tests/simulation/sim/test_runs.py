@@ -65,11 +65,7 @@ def test_node_layer_passes_a_seeded_run(seed: int, nodes: int) -> None:
 def test_guarantees_hold_while_a_member_sends_random_messages(seed: int, layer: str) -> None:
     while not has_fault("fuzz", seed, 3, SECONDS, layer):
         seed += 1000
-    config, plan = draw(seed, 3, SECONDS, layer)
-    # A forged incarnation outlasts the faults, because a node that restarts only catches up with it
-    # by one leap per second.
-    config.overtime = 4
-    verdict = run(config, plan)
+    verdict = run_seed(seed, 3, SECONDS, layer)
 
     assert verdict.failure is None, verdict
     assert verdict.operations > 0
@@ -261,6 +257,7 @@ def test_timed_batch_tries_new_seeds_until_the_time_is_up_even_if_they_raise(
         [],
         ["--seeds", "9"],
         ["--seed", "1", "--nodes", "0"],
+        ["--seed", "1", "--seconds", "5"],
         ["--minutes", "1", "--seeds", "0:9"],
         ["--plan", "absent.json"],
         ["--plan", "x.json", "--seed", "1"],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from random import Random
 
 import msgspec
@@ -91,6 +92,28 @@ def test_no_fault_is_planned_in_the_quiet_tail(seed: int) -> None:
 
     assert all(fault.at_ns < config.tail_ns + SECOND // 50 for fault in plan)
     assert config.end_ns - config.tail_ns >= TAIL_MIN
+
+
+@given(SEEDS, st.sampled_from(["cores", "node"]))
+@settings(max_examples=100, deadline=None)
+def test_restarted_nodes_get_time_to_catch_up_with_forged_counters(seed: int, layer: str) -> None:
+    config, plan = draw(seed, 5, 20, layer)
+
+    for fault in plan:
+        if fault.kind == "fuzz":
+            forged_for = min(fault.number("for_ns"), config.tail_ns - fault.at_ns)
+            assert config.end_ns - config.tail_ns >= TAIL_MIN + forged_for
+
+
+def test_the_store_gets_time_to_give_up_on_a_node_that_left_unnoticed(seed: int) -> None:
+    runs = (draw(each, 3, 20, "node") for each in count(seed))
+    config = next(
+        config
+        for config, plan in runs
+        if config.has_features and not config.store and any(f.kind == "leave" for f in plan)
+    )
+
+    assert config.end_ns - config.tail_ns >= TAIL_MIN + RingSettings().replace_after * SECOND
 
 
 @pytest.mark.slow

@@ -8,11 +8,12 @@ reproduce the run even after this module has changed.
 
 from __future__ import annotations
 
+from math import ceil
 from random import Random
 
 import msgspec
 
-from microos._base.types import region_of
+from microos._base.types import LEAP_INTERVAL, region_of
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
 from microos.testing._sim.network import BREAKAGES, FaultProfile
 from microos.testing._sim.simulation import MILLISECOND, SECOND, exponential
@@ -363,12 +364,38 @@ def draw(
     chance = Random(f"{seed}/{nodes}/{seconds}/{layer}/workers")
     if layer == "node" and config.tail_ns and chance.random() < sharing:
         plan = _share_directories(chance, config, plan)
-        if any(fault.kind == "forget" for fault in plan):
-            # Siblings take each other's silence for load, and may wait 15 s before they redial.
-            config.overtime = 8
         if any(config.hosts.count(node) > 1 for each in release for node in each.numbers("nodes")):
-            return config, plan  # An agent has no application code to release.
+            release = []  # An agent has no application code to release.
+    config.overtime = overtime_for(config, plan)
     return config, plan + release
+
+
+def overtime_for(config: Config, plan: list[Fault]) -> int:
+    """Return the seconds by which the recovery from these faults may outlast the usual tail."""
+    kinds = {fault.kind for fault in plan}
+    seconds = 0.0
+
+    # Siblings take each other's silence for load, and may wait 15 s before they redial.
+    if config.hosts and "forget" in kinds:
+        seconds += 8
+
+    # A faulty member can raise the others' incarnations and version clocks by one leap per
+    # `LEAP_INTERVAL`. A node that restarts has to catch up at that same pace, and until it has, the
+    # others may take it for departed, or it may reject their store requests. So the damage can
+    # last as long again as the forging did.
+    fuzzing = [fault for fault in plan if fault.kind == "fuzz"]
+    if fuzzing:
+        start = min(fault.at_ns for fault in fuzzing)
+        end = min(config.tail_ns, max(fault.at_ns + fault.number("for_ns") for fault in fuzzing))
+        seconds += (end - start) / SECOND + LEAP_INTERVAL
+
+    # If a node leaves while the others are down, they only know that it is silent. It may hold the
+    # last replica of their keys, so the store waits `replace_after` for it. The drawn values of
+    # that setting fit into the tail, but the default doesn't.
+    if config.has_features and config.store is None and "leave" in kinds:
+        seconds += RingSettings().replace_after
+
+    return ceil(seconds)
 
 
 def _release(chance: Random, config: Config, fraction: float) -> list[Fault]:
@@ -723,7 +750,9 @@ def _regions(chance: Random, config: Config) -> list[Fault]:
 
 def _fuzz_faults(chance: Random, config: Config) -> list[Fault]:
     """In a quarter of the runs, return faults that make one member send random messages."""
-    if config.layer == "streams" or config.nodes < 3 or chance.random() < 0.75:
+    if config.layer == "streams" or config.nodes < 3 or not config.tail_ns:
+        return []
+    if chance.random() < 0.75:
         return []
     node = chance.randrange(config.nodes)
     return [

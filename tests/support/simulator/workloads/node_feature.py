@@ -149,7 +149,9 @@ class FeatureChecker:
         if begun >= self._since:
             self._loading += 1
             if self._loading > 1:
-                self._fail("kv.cache", f"{self._loading} callers load a value")
+                # Callers also load without a claim while the store is unavailable.
+                detail = f"{self._loading} callers load a value; has the store recovered by now?"
+                self._fail("kv.cache", detail)
         try:
             await process.clock.sleep_until(process.clock.now() + LOAD)
         finally:

@@ -100,7 +100,9 @@ class StreamChecker:
             calls = node._kernel.calls
             left.update(calls.handlers.running_by_service())
             left.update(s._endpoint for peer in calls._all_peers() for s in peer.streams.values())
-        del left["microos.history"]  # Nodes archive their call statistics periodically.
+        # Nodes archive their call statistics and checkpoint their metrics periodically, so a run
+        # may end during such a call. Neither uses a stream.
+        del left["microos.history"], left["microos.metrics"]
         # Each client follows one member for as long as it runs.
         if left != Counter({"microos": clients, FEED: clients}):
             self.fail(
