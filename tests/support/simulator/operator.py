@@ -244,7 +244,10 @@ class FullShutdown(Rollout):
             return
         self._sim.sometimes("shutdown.done")
         if found != self._values:
-            self._sim.fail("safety", "shutdown.lost", f"n{absent.number} has undone later writes")
+            missing = len(self._values) - len(found)
+            old = sum(value != self._values[key] for key, value in found.items())
+            detail = f"after n{absent.number} returned, {missing} keys are missing and {old} old"
+            self._sim.fail("safety", "shutdown.lost", detail)
 
     async def _stop_all(self, order: Sequence[Member]) -> None:
         for machine in order:

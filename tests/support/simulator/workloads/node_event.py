@@ -77,7 +77,9 @@ class EventUsers:
         self._end = end
         self._sim = process.sim
         self._stop = layer.stop_ns
-        is_healthy = layer.is_operated or layer.config.has_one_broken_link
+        # A poisonous event kills one consumer after another, which may cost the store a write
+        # quorum. That is allowed to lose keys, so it mustn't happen in runs that forbid any loss.
+        is_healthy = layer.is_operated or layer.config.ballast or layer.config.has_one_broken_link
         self._tail = 0 if is_healthy else layer.config.tail_ns
         """The time after which no handler kills its process."""
         self._slow_ns = layer.config.slow_ns
