@@ -347,6 +347,25 @@ def test_time_in_the_socket_counts_once_toward_the_accepted_wait() -> None:
     assert prompt - delayed == pytest.approx(0.2 * CAPACITY, abs=3)
 
 
+@pytest.mark.parametrize(("waited", "is_shed"), [(0.6, False), (0.85, True)])
+def test_an_endpoint_that_barely_makes_it_does_not_keep_the_socket_full(
+    waited: float, is_shed: bool
+) -> None:
+    shedder = LoadShedder("")
+    shed = 0
+
+    # After a quiet second, each read of the socket yields 20 requests, which take 0.1 to serve.
+    for read in range(30):
+        now = read / 10
+        size, delay = (1, 0.0) if now < 1 else (20, waited)
+        batch = [shedder.admit(now, 1 - delay, delay) for _ in range(size)]
+        shed += batch.count(None)
+        for place, admission in enumerate(filter(None, batch), 1):
+            admission.end(now + place * COST)
+
+    assert bool(shed) == is_shed
+
+
 def test_time_in_the_socket_does_not_make_shedding_end_sooner() -> None:
     shedder, now = just_overloaded(waited=0.6)
     assert shedder.admit(now, 1.0)
