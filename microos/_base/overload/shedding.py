@@ -339,7 +339,7 @@ class LoadShedder:
         served_meanwhile = self._rate * waited
         is_growing = self.running + served_meanwhile > last.backlog + 1
         # Allow the backlog that drains within the budget. Up to twice the usual time is no queue.
-        limit = self._rate * max(budget, 2 * self._usual) - SOCKET_MARGIN * served_meanwhile
+        limit = self._rate * max(budget - SOCKET_MARGIN * waited, 2 * self._usual)
         # Random arrivals make a backlog of n vary by up to twice the square root of n.
         margin = 0.0 if self._is_ramp else 2 * sqrt(self.running)
         return is_growing and self.running > limit + margin
