@@ -71,6 +71,8 @@ class Row(NamedTuple):
     text: str
     goal: str = ""
     is_met: bool = True
+    has_collapsed: bool = False
+    """Whether the goodput is below half of its goal. That is a regression, not a loss."""
 
 
 Outcomes = Mapping[Phase, list[Outcome]]
@@ -111,7 +113,8 @@ def judge(
         if phase.goal is None:
             yield Row(text)
         else:
-            yield Row(text, f"at least {phase.goal}", goodput >= phase.goal)
+            has_collapsed = goodput < phase.goal / 2
+            yield Row(text, f"at least {phase.goal}", goodput >= phase.goal, has_collapsed)
         kinds = [each.kind for each in ended if each.kind != OK]
         yield from most_common(kinds)
         failures += kinds
@@ -164,7 +167,7 @@ def run(
     default_cases: Sequence[str],
     measure: Callable[[Trial], list[Row]],
 ) -> int:
-    """Measure what the command line selects, and report the goals that were missed.
+    """Measure what the command line selects, and return 1 if our goodput has collapsed.
 
     Args:
         result: The name of the file in `results/`.
@@ -193,6 +196,7 @@ def run(
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(OPEN_FILES, hard_limit), hard_limit))
     about = _harness.machine()
+    status = 0
     for case, side in selected:
         folder = Path(tempfile.mkdtemp(prefix="microos-bench-"))
         with confined_to(LOAD_CORES), ExitStack() as stack:
@@ -202,13 +206,16 @@ def run(
         paragraph = "\n  ".join([f"{case} on {side}", about, *map(_format, rows)])
         print(paragraph, end="\n\n", flush=True)
         _goals.report(Path(result).stem, paragraph)
-        if options.save:
+        if any(row.has_collapsed for row in rows):
+            print(f"REGRESSION: the goodput of {case} is below half of its goal", file=sys.stderr)
+            status = 1
+        elif options.save:
             _save(paragraph, RESULTS / result)
         if all(row.is_met for row in rows):
             shutil.rmtree(folder)
         else:
             print(f"The logs are in {folder}\n", file=sys.stderr)
-    return 0
+    return status
 
 
 def _format(row: Row) -> str:
