@@ -582,8 +582,8 @@ PLANTED_BUGS = (
         name="acknowledges-an-unchecked-guess",
         breaks="A resent put succeeds although its version is below that of an earlier write.",
         module="microos.ring.sole_owner",
-        text="if self._is_unchecked and highest >",
-        replacement="if False and highest >",
+        text="if self._is_unchecked and response.promised >",
+        replacement="if False and response.promised >",
         scenario="tests/unit/ring/test_sole_owner.py::"
         "test_a_low_guess_whose_response_is_lost_is_never_acknowledged",
     ),
