@@ -14,6 +14,7 @@ from itertools import count
 from random import Random
 
 from microos._base.overload.shedding import Admission, LoadShedder
+from microos._base.overload.socket_wait import admit_after_wait
 
 
 @dataclass(eq=False)
@@ -92,8 +93,10 @@ class Server:
             request.outcome = "late"
             return
         shedder = self._shedders[request.endpoint]
-        waited = self.now - request.sent if self._cancels else 0.0
-        request.admission = shedder.admit(self.now, budget, waited, is_starved=self.is_starved)
+        if self._cancels and self.now > request.sent:
+            request.admission = admit_after_wait(shedder, self.now, budget, self.now - request.sent)
+        else:
+            request.admission = shedder.admit(self.now, budget, is_starved=self.is_starved)
         if request.admission is None:
             request.outcome = "shed"
         elif not request.cost:

@@ -67,13 +67,6 @@ RAMP_SHARE = 0.02
 LATE_SHARE = 0.9
 """A request that uses more than this share of its budget is late, or about to be."""
 
-SOCKET_MARGIN = 0.25
-"""A request needs this share of the time that it has waited in the socket as time to spare.
-
-Endpoints share the socket's queue. Without a margin, one whose requests just make it would never
-shed, and would keep that queue so long that any fluctuation makes everybody's requests late.
-"""
-
 LATE_REQUESTS = 10
 """An endpoint is timing out after this many late requests. A timely one makes up for two."""
 
@@ -339,7 +332,7 @@ class LoadShedder:
         served_meanwhile = self._rate * waited
         is_growing = self.running + served_meanwhile > last.backlog + 1
         # Allow the backlog that drains within the budget. Up to twice the usual time is no queue.
-        limit = self._rate * max(budget - SOCKET_MARGIN * waited, 2 * self._usual)
+        limit = self._rate * max(budget, 2 * self._usual)
         # Random arrivals make a backlog of n vary by up to twice the square root of n.
         margin = 0.0 if self._is_ramp else 2 * sqrt(self.running)
         return is_growing and self.running > limit + margin

@@ -15,6 +15,7 @@ from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.concurrency.task_pool import JobRunner
 from microos._base.ordered_set import OrderedSet
 from microos._base.overload.shedding import Admission, LoadShedder
+from microos._base.overload.socket_wait import admit_after_wait
 from microos._kernel.calls.call_streams import CallStreams
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._kernel.calls.peer import FROM_HANDLER, CallPeer
@@ -114,7 +115,7 @@ class HandlerSupervisor:
                 if endpoint not in self._peering_shedders:
                     self._peering_shedders[endpoint] = LoadShedder(endpoint)
                 shedder = self._peering_shedders[endpoint]
-            admission = shedder.admit(now, budget, call.waited)
+            admission = admit_after_wait(shedder, now, budget, call.waited)
             if admission is None:
                 if is_own:
                     self._priority.shed_own()

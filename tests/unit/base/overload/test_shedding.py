@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from microos._base.overload.shedding import Admission, LoadShedder
+from microos._base.overload.socket_wait import admit_after_wait
 from tests.support.queueing import EventLoop, GroupCommit, Server, TimeSharing, tally
 
 CAPACITY = 200
@@ -358,7 +359,7 @@ def test_an_endpoint_that_barely_makes_it_does_not_keep_the_socket_full(
     for read in range(30):
         now = read / 10
         size, delay = (1, 0.0) if now < 1 else (20, waited)
-        batch = [shedder.admit(now, 1 - delay, delay) for _ in range(size)]
+        batch = [admit_after_wait(shedder, now, 1 - delay, delay) for _ in range(size)]
         shed += batch.count(None)
         for place, admission in enumerate(filter(None, batch), 1):
             admission.end(now + place * COST)
