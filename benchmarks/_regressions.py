@@ -56,6 +56,8 @@ def pursue_suspects(
 
 def conclude(shares: Mapping[str, Sequence[float]]) -> None:
     """Print each row's verdict, and exit with 1 if one has regressed."""
+    if not shares:
+        raise SystemExit("No row was measured, or the table's format has changed.")
     regressed = [row for row, found in shares.items() if found and median(found) < SHARE_MIN]
     lines = [f"\nSpeed relative to {_previous.version()}, in this run:"]
     for row, found in shares.items():

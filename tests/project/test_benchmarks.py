@@ -86,6 +86,11 @@ def test_one_row_at_half_speed_is_a_regression(harness: ModuleType) -> None:
             harness._regressions.conclude(shares)
 
 
+def test_a_run_without_rows_fails(harness: ModuleType) -> None:
+    with pytest.raises(SystemExit, match="No row"):
+        harness._regressions.conclude({})
+
+
 def test_a_row_that_the_previous_release_lacks_is_reported(
     harness: ModuleType, capsys: pytest.CaptureFixture[str]
 ) -> None:
