@@ -17,7 +17,7 @@
 #   make chaos [SECONDS=n SEED=n TOPOLOGY=embedded|dedicated]    real processes under faults; checks safety and liveness
 #   make soak [MINUTES=60 CORES=n]    the example shop under load and faults; finds lost work and leaks (LEAK=1 plants one)
 #   make fuzz [MINUTES=n SEED=n]      fuzzes all decoders, cores and file readers
-#   make bench                        the benchmarks in benchmarks/, one table each; fails on a regression, not on a missed goal
+#   make bench [SAVE=1]               the benchmarks in benchmarks/, one table each; fails on a regression, not on a missed goal
 #   make chart [SLOWDOWN=1]           measures microos against its peers and the previous release, and updates the README and the comparison
 #   make scale                        thousands of simulated nodes: measures and charts traffic and latency
 #   make docs                         writes the generated reference pages and microos/blocking.pyi from the code
@@ -192,22 +192,22 @@ fuzz: $(READY)
 	$(BIN)/python -m tests.security.fuzz $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 # SLOWDOWN=1 plants a regression (see benchmarks/_slowdown.py), so that run saves nothing.
-chart: SAVE := $(if $(SLOWDOWN),,--save)
+chart: SAVING := $(if $(SLOWDOWN),,--save)
 chart: $(READY) $(VENV)/group-bench
 	tests/support/servers/fetch redis-server nats-server etcd-server wrk
-	$(BIN)/python benchmarks/embedded_vs_peers.py $(SAVE)
-	$(BIN)/python benchmarks/hosting_vs_peers.py $(SAVE)
-	$(BIN)/python benchmarks/client_vs_peers.py $(SAVE)
-	$(BIN)/python benchmarks/tasks_vs_peers.py $(SAVE) task.noop task.noop.sequential task.def task.celery task.celery.one_machine
-	$(BIN)/python benchmarks/overloaded_calls.py $(SAVE) async
-	$(BIN)/python benchmarks/import_and_idle.py $(SAVE)
-	$(if $(SAVE),$(BIN)/python benchmarks/_chart.py)
+	$(BIN)/python benchmarks/embedded_vs_peers.py $(SAVING)
+	$(BIN)/python benchmarks/hosting_vs_peers.py $(SAVING)
+	$(BIN)/python benchmarks/client_vs_peers.py $(SAVING)
+	$(BIN)/python benchmarks/tasks_vs_peers.py $(SAVING) task.noop task.noop.sequential task.def task.celery task.celery.one_machine
+	$(BIN)/python benchmarks/overloaded_calls.py $(SAVING) async
+	$(BIN)/python benchmarks/import_and_idle.py $(SAVING)
+	$(if $(SAVING),$(BIN)/python benchmarks/_chart.py)
 
 # A benchmark that has regressed, crashed or found wrong results mustn't keep the others from running.
 bench: $(READY) $(VENV)/group-test-all $(VENV)/group-bench
 	tests/support/servers/fetch redis-server nats-server etcd-server wrk memcached postgresql mariadb-server-core elasticsearch kafka
 	@failed=; for script in benchmarks/[a-z]*.py; do \
-		echo "== $$script"; $(BIN)/python "$$script" || failed="$$failed $$script"; \
+		echo "== $$script"; $(BIN)/python "$$script" $(if $(SAVE),--save) || failed="$$failed $$script"; \
 	done; test -z "$$failed" || { echo "Failed or regressed:$$failed"; exit 1; }
 
 scale: $(READY)
