@@ -295,7 +295,8 @@ async def bursts(call: Call, timeout: float) -> list[Row]:
 
         kinds = await asyncio.gather(*map(request, range(count)))
         failures = [kind for kind in kinds if kind != OK]
-        row = Row(f"{what}: {count - len(failures)} of {count}", "all", not failures)
+        text = f"{what}: {count - len(failures)} of {count}"
+        row = Row(text, "all", is_met=not failures, has_collapsed=len(failures) > count / 2)
         return [row, *_goodput.most_common(failures)]
 
     await call("quick")
