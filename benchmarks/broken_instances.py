@@ -17,7 +17,7 @@ run complete nodes. One minute at 2 calls per second is mostly noise, so those r
 
 The second table has no broken instance, so load must stay even and a canary must keep its share.
 In the third, one of two instances is slow, and then recovers. It uses the router alone.
-A row that misses its goal is marked.
+There is no noise, and the previous release met every goal, so a miss is a regression.
 """
 
 from __future__ import annotations
@@ -239,7 +239,8 @@ def main() -> int:
         for line, is_met in table:
             lines.append(line if is_met else line + _goals.MARK)
             print(lines[-1], flush=True)
-    _goals.report(RESULT.stem, "\n".join(lines))
+    if any(line.endswith(_goals.MARK) for line in lines):
+        return 1
     if options.save:
         RESULT.write_text("\n".join([*lines, ""]), encoding="utf-8")
     return 0

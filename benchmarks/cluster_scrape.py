@@ -159,6 +159,8 @@ def measure(processes: int, rounds: int) -> str:
     has_ledger = 'microos_collector_up{collector="ledger",instance="cluster"} 1' in lines
     median = statistics.median(times)
     # Fifty processes may saturate the cores, and the scrape then leaves out the slowest ones.
+    if up < processes / 2:
+        raise SystemExit(f"Only {up} of {processes} processes responded to the scrape.")
     responded = f"{up} of {processes}{'' if has_ledger else ', without ledger'}"
     if up < processes or not has_ledger:
         responded += _goals.MARK

@@ -25,7 +25,7 @@ def admit_after_wait(
     """Admit a call that has `budget` seconds left after `waited` seconds, or return None."""
     margin = min(MARGIN_SHARE * waited, budget)
     admission = shedder.admit(now, budget - margin, waited + margin)
-    if admission is not None and margin:
+    if admission is not None and margin > 0:
         # Measure the call against its real deadline. If it succeeded after the earlier one, the
         # shedder would take it for a long poll, and its time in the queue for the usual latency.
         admission.budget = budget

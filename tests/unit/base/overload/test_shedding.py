@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from microos._base.overload.shedding import Admission, LoadShedder
+from microos._base.overload.shedding import TIME_MIN, Admission, LoadShedder
 from microos._base.overload.socket_wait import admit_after_wait
 from tests.support.queueing import EventLoop, GroupCommit, Server, TimeSharing, tally
 
@@ -365,6 +365,13 @@ def test_an_endpoint_that_barely_makes_it_does_not_keep_the_socket_full(
             admission.end(now + place * COST)
 
     assert bool(shed) == is_shed
+
+
+@pytest.mark.parametrize("left", [0.5, 0.1, -0.002])
+def test_a_call_is_measured_against_its_real_deadline(left: float) -> None:
+    admission = admit_after_wait(LoadShedder(""), 0.0, left, 1 - left)
+
+    assert admission is not None and admission.budget == max(left, TIME_MIN)
 
 
 def test_time_in_the_socket_does_not_make_shedding_end_sooner() -> None:
