@@ -632,9 +632,9 @@ def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     # data directory have left the cluster.
     has_durable_keys = bool(snapshot.durable.keys)
     if has_durable_keys:
-        at_risk = "durable buckets, config, locks and events"
+        at_risk = "durable buckets, config, locks, events and tasks"
     else:
-        at_risk = "config, locks and events"
+        at_risk = "config, locks, events and tasks"
 
     # A cluster that has turned `requires_data_dir` off has accepted the risk to those buckets.
     endangers_buckets = has_durable_keys and snapshot.durable.requires_data_dir
