@@ -352,8 +352,9 @@ def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 "because the settings assign it to an external engine"
             ),
             advice=(
-                f"run `microos kv move {name} engine` or, if the bucket belongs in the cluster, "
-                "change `kv.backend` or `kv.backends` accordingly"
+                f"run `microos kv move {name} engine`, with `--discard` if those keys are older "
+                "than the engine's; if the bucket belongs in the cluster, change `kv.backend` or "
+                "`kv.backends` instead"
             ),
         )
 

@@ -564,6 +564,18 @@ async def test_doctor_reports_a_durable_bucket_until_it_has_been_moved(durable_u
         assert await unmoved() == []
 
 
+async def test_doctor_offers_to_discard_outdated_keys_instead_of_moving(durable_url: str) -> None:
+    """0.6 let applications use the engine without a move, which would now undo their deletions."""
+    async with opened({"backends": {"stock": durable_url}}) as node:
+        await node.kv._buckets.ends_of_move("stock", False, True)[1].put("deleted", 1)
+        findings = await node.monitor.findings(test_network=True, timeout=PATIENCE)
+        [advice] = [each.advice for each in findings if each.check == "unmoved_bucket"]
+        assert "--discard" in advice
+
+        await admin(node, "kv.move", bucket="stock", destination="engine", discard=True)
+        assert await node.kv.bucket("stock", durable=True).get("deleted") is None
+
+
 async def test_the_console_lists_the_other_buckets_while_an_engine_is_down(redis_url: str) -> None:
     with running_cache("memcached") as server:
         backends = {"pages": server.url, "carts": private(redis_url)}
