@@ -97,7 +97,9 @@ class VersionClock:
         wall_ms = int((now + self._wall_offset) * 1000.0)
         wall_ms = min(max(0, wall_ms), (1 << 42) - 1)  # Between the years 1970 and 2109.
         wall_limit = STAMP_MAX + (wall_ms << (COUNTER_BITS + LIMIT_FACTOR_BITS))
-        self._limit = max(self._limit, self._last, wall_limit)
+        # Our own clock ticks on from a timestamp at the limit. If the limit didn't follow, our
+        # replica would reject the requests of its own node.
+        self._limit = max(self._limit, self.peek(now), wall_limit)
         if stamp > self._limit and now >= self._next_step:
             self._next_step = now + STEP_INTERVAL
             self._limit += LIMIT_STEP

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import accumulate
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base.timing.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
-from microos.ring.version_clock import STAMP_MAX, VersionClock
+from microos.ring.version_clock import LIMIT_STEP, STAMP_MAX, VersionClock
 
 steps = st.lists(
     st.tuples(
@@ -73,6 +75,18 @@ def test_absurd_stamps_do_not_use_up_all_versions() -> None:
         with pytest.raises(RemoteProtocolError):
             stamps.observe((1 << 63) - 1, 0.0)
     assert STAMP_MAX < stamps.next(1e9) < stamps.next(1e9) < 1 << 63
+
+
+@given(waits=st.lists(st.floats(0.0, 2.0), min_size=1, max_size=10))
+def test_a_clock_at_its_limit_still_accepts_its_own_stamps(waits: list[float]) -> None:
+    """A node's requests to its own replica carry them too."""
+    clock = VersionClock(1000.0, 0.0)
+    with pytest.raises(RemoteProtocolError):
+        clock.observe((1 << 63) - 1, 0.0)
+    clock.observe(clock.peek(0.0) + LIMIT_STEP, 1.0)  # Exactly at the new limit.
+
+    for now in accumulate(waits, initial=1.0):
+        clock.observe(clock.peek(now), now)
 
 
 def test_an_old_stamp_does_not_set_the_clock_back() -> None:
