@@ -27,6 +27,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from microos._base.types import SessionId
+from microos._kernel.consensus.retention import TERM_GAP
 from microos.raft.composite import ApplyResult, CompositeStateMachine
 from microos.task._current import running_attempt
 from microos.task._entry import TasksChanged
@@ -91,6 +92,7 @@ class TaskChecker:
         self._running: dict[int, _Attempt] = {}
         """The attempts whose functions are executing."""
         self._last_metered: float | None = None
+        self._term: tuple[int, int] | None = None
         self._dependencies: dict[str, list[str]] = {}
         self._unsuccessful: set[str] = set()
         """The tasks that have at some time failed or been cancelled."""
@@ -115,6 +117,13 @@ class TaskChecker:
 
     def committed(self, done: ApplyResult) -> None:
         """Examine the oracle after it has applied an entry."""
+        # Log time stands still during an election, but a rate limit counts it as `TERM_GAP`.
+        clock = self._state_machine.clock
+        if clock is not None and clock.term != self._term:
+            if self._term is not None and self._last_metered is not None:
+                self._last_metered -= TERM_GAP
+            self._term = clock.term
+
         for _, event in done.events:
             if isinstance(event, TasksChanged):
                 self._check_assignments()
