@@ -399,6 +399,22 @@ def test_downtime_does_not_let_an_outbox_enqueue_a_row_again(driver: Driver) -> 
     assert driver.enqueue("t", receipt="row-1") == "done"
 
 
+def test_a_first_reading_that_an_election_has_delayed_ages_no_task(driver: Driver) -> None:
+    driver.register(1, FunctionSpec(NAME))
+    driver.enqueue("t")
+    driver.finish("t")
+    driver.term = 2
+    driver.execute(ExpireTasks(ClockReading((1, 1), wall=20_000 * DAY)))
+
+    driver.term = 3
+    driver.execute(ExpireTasks(ClockReading((1, 3), wall=20_000 * DAY)))
+    assert len(driver.state_machine.tasks) == 1
+
+    driver.term = 4
+    driver.execute(ExpireTasks(ClockReading((1, 4), wall=20_031 * DAY)))
+    assert len(driver.state_machine.tasks) == 0
+
+
 def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
     id = rng.choice("abcdefgh")
     name = rng.choice([NAME, NAME, "mailer.other", "shop.send"])

@@ -110,6 +110,21 @@ def test_an_event_that_precedes_the_first_reading_after_downtime_outlives_the_ol
     assert list(log.state_machine.open.topics) == ["new"]
 
 
+def test_a_first_reading_that_an_election_has_delayed_ages_no_event() -> None:
+    log = Log()
+    log.publish()
+    log.term = 2
+    log.apply(ExpireEvents(ClockReading((1, 1), wall=20_000 * DAY)))
+
+    log.term = 3
+    log.apply(ExpireEvents(ClockReading((1, 3), wall=20_000 * DAY)))
+    assert log.state_machine.expired < log.state_machine.last
+
+    log.term = 4
+    log.apply(ExpireEvents(ClockReading((1, 4), wall=20_031 * DAY)))
+    assert log.state_machine.expired == log.state_machine.last
+
+
 def test_a_reading_that_an_election_has_delayed_does_not_hide_the_downtime() -> None:
     log = Log()
     log.apply(ExpireEvents(ClockReading((1, 1), wall=0.0)))
