@@ -48,7 +48,7 @@ from microos.event._log import state_machine as event_state_machine
 from microos.event._log.local import EventLog
 from microos.kv._durable import state_machine as durable_state_machine
 from microos.raft.composite import CompositeStateMachine
-from microos.raft.entry import SnapshotMark
+from microos.raft.entry import CommandStamp, SnapshotMark
 from microos.task._audit import TaskAuditStateMachine
 from microos.task._state_machine import TaskStateMachine
 
@@ -224,6 +224,10 @@ async def restore(
             if event_state_machine.NUMBER in numbers:
                 log = events.state_machine
                 log.receive(data_by_name)
+                # The events in a backup of 0.6 age by log time, which is about to jump to ours.
+                log.ensure_clock(
+                    CommandStamp(header.epoch, position.index, position.term, position.time)
+                )
                 source = header.cluster_id or _guess_cluster_id(kernel, position)
                 log.provenance = log.provenance.after_restore(source, header.epoch, log.last, epoch)
 

@@ -335,11 +335,15 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         finally:
             self._remove_old(stamp, events)  # Retention applies even to a rejected command.
 
-    def _record(self, reading: ClockReading, stamp: CommandStamp) -> None:
+    def ensure_clock(self, stamp: CommandStamp) -> RetentionClock:
+        """Return the clock, after letting it take over from log time at `stamp` if need be."""
         if self.clock is None:
             self.clock = RetentionClock.start(stamp.time / SECOND, stamp)
             self._appended_at = self._now(stamp)  # Nobody has noted it, so assume the latest time.
-        self.clock.record(reading)
+        return self.clock
+
+    def _record(self, reading: ClockReading, stamp: CommandStamp) -> None:
+        self.ensure_clock(stamp).record(reading)
 
     def _expire(self, reading: ClockReading, stamp: CommandStamp) -> None:
         """Set the clock, and close the open chunk if it is old, so that it can be removed."""
