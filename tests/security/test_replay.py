@@ -75,10 +75,10 @@ def test_restarted_node_ignores_replayed_datagrams() -> None:
                 udp.send(data, parse_address(cluster[0].address))
             await cluster.sleep(0.1)
         await cluster.ready()
+        await cluster.wait_until(lambda: len(accepted) > 10, 10.0)  # Fresh datagrams get through.
 
         replayed = [p for p in accepted if struct.pack("!QQ", p.sender, p.counter) in heads]
         assert len(old) > 50
-        assert len(accepted) > 10
         assert replayed == []
 
     run_cluster(scenario, 3, settings=encrypted())
