@@ -94,11 +94,11 @@ async def reload(site: Site, engine: Engine) -> None:
     site.install(release=2)
     began = now()
     await site.reload()
-    # Other tests may have made the machine slow since the site started. That only excuses the
-    # visitors whose patience had run out before the new workers were up.
-    last_to_give_up = now() - VISITOR_PATIENCE
-    if last_to_give_up > began and os.getloadavg()[0] > 2 * (os.cpu_count() or 1):
-        site.books.declare(Loss.REQUESTS, began, last_to_give_up)
+    # Other tests may have made the machine so slow that visitors gave up before the new workers
+    # were up. The workers then take the queue behind those visitors for overload, and shed it.
+    have_given_up = now() - began > VISITOR_PATIENCE
+    if have_given_up and os.getloadavg()[0] > 2 * (os.cpu_count() or 1):
+        site.books.declare(Loss.REQUESTS, began, now())
 
 
 @event
