@@ -55,7 +55,7 @@ def test_trace_hash_does_not_depend_on_paths_line_numbers_or_function_names(
             copy.write_text("\n" * 100 + code)
 
     def trace_hash(directory: Path) -> str:
-        options = ["--seed", str(seed), "--nodes", "3", "--seconds", "10", "--trace-hash"]
+        options = ["--seed", str(seed), "--nodes", "3", "--seconds", "12", "--trace-hash"]
         command = [sys.executable, "-m", "tests.simulation.sim", *options]
         return subprocess.check_output(command, cwd=directory, text=True)
 
