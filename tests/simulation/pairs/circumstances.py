@@ -112,7 +112,8 @@ async def old(world: World) -> None:
     await asyncio.gather(*[site.pause(MONTH) for site in world.sites])
     await eu.ready()
 
-    eu.books.declare(Loss.TASK_IDS, -inf)
+    for site in world.sites:  # All of them have the lowered limit.
+        site.books.declare(Loss.TASK_IDS, -inf)
     for number in range(20):
         async with eu.new_process(_bygone_release(0)) as node:
             for copy in range(2):
