@@ -121,7 +121,7 @@ class RetentionClock(msgspec.Struct, array_like=True):
     @classmethod
     def start(cls, time: float, stamp: CommandStamp) -> "RetentionClock":
         # `record` ignores the first reading if an election has delayed it. The next one mustn't be
-        # compared with a `wall_offset` of 0, or the years since 1970 would count as downtime and
+        # compared with a `wall_offset` of 0, or the whole Unix time would count as downtime and
         # expire every record. So we start in no epoch, as if the data had just been restored.
         return cls(time, stamp.time, (stamp.epoch, stamp.term), read_in=(0, 0))
 
