@@ -49,7 +49,7 @@ RELEASED_MAX = 1000
 """The number of linked errors after which `release_frames` leaves the rest to the collector."""
 
 EARLIER_FRAMES_MAX = 30
-"""The number of frames from earlier failures at which an error that is raised again loses them."""
+"""The number of frames from earlier failures that an error keeps if it is raised again."""
 
 _BY_NAME = {
     name: kind
@@ -259,11 +259,13 @@ def _clear_traceback(error: BaseException) -> None:
         traceback = traceback.tb_next
 
     # Python adds to an error's traceback each time it is raised, so that of a module-level error
-    # grows forever, and so would the cost of each failure. Start over from the latest `raise`, with
-    # a copy, because a log record that has yet to be formatted may refer to any of the entries.
+    # grows forever, and so would the cost of each failure. So we drop its oldest entries, in a
+    # copy, because a log record that has yet to be formatted may refer to any of them. We can't
+    # drop all that have been cleared: if the cleanup of the previous call was late, it has cleared
+    # the frames of this call's handler too.
     earlier = [index for index, each in enumerate(entries) if not each.tb_frame.f_trace_lines]
     if len(earlier) > EARLIER_FRAMES_MAX and earlier[0] > 0:
-        for each in reversed(entries[: earlier[0]]):
+        for each in reversed(entries[: earlier[EARLIER_FRAMES_MAX]]):
             traceback = TracebackType(traceback, each.tb_frame, each.tb_lasti, each.tb_lineno or 0)
         BaseException.with_traceback(error, traceback)  # This even works for a frozen dataclass.
 
