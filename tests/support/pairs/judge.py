@@ -344,7 +344,7 @@ def _check_responses(site: Site) -> Iterator[Problem]:
 
 async def _try_every_feature(site: Site) -> list[Problem]:
     """Use each feature once, from a script and from a service that the cluster has never seen."""
-    newcomer = _Newcomer()
+    newcomer = _Newcomer(site.books)
     problems = []
 
     async def try_out(uses: Sequence[_Use], *services: microos.Service) -> None:
@@ -375,8 +375,9 @@ class _Newcomer:
     TIMEOUT = 30.0
     """Seconds for each feature."""
 
-    def __init__(self) -> None:
+    def __init__(self, books: Books) -> None:
         self.service = microos.Service("newcomer")
+        self._books = books
         self._greeted = asyncio.Event()
 
         @self.service.on("newcomer.arrived", group="newcomer", durable=True)
@@ -450,8 +451,14 @@ class _Newcomer:
     async def use_retention(self, node: microos.Node) -> None:
         retention = (await node.events.retention()).seconds
         (newest,) = await node.events.search("newcomer.arrived", limit=1, reverse=True)
-        # Events are removed in chunks, so one may stay somewhat longer than it has to.
-        expired = await node.events.search("order.*", until=newest.time - 2 * retention)
+        # Events are removed in chunks, so one may stay somewhat longer than it has to. The time
+        # from a backup to its restore doesn't count, as the guarantees say.
+        age_max = 2 * retention + sum(
+            each.until - each.since
+            for each in self._books.losses
+            if each.loss is Loss.CHANGES_SINCE_BACKUP
+        )
+        expired = await node.events.search("order.*", until=newest.time - age_max)
         assert not expired, f"{expired[0].id} is {newest.time - expired[0].time:.0f} s old"
 
     async def use_metrics(self, node: microos.Node) -> None:
