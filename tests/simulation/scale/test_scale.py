@@ -58,13 +58,15 @@ def test_a_node_batches_bursts_of_membership_changes(
     seen: list[tuple[float, int]] = []
 
     async def scenario(cluster: Cluster) -> None:
-        await cluster.machines[0].opened.wait()
+        await cluster.ready()  # A node that is starting skips the throttle on purpose.
         node = cluster[0]
         node._kernel.members.on_change(lambda: seen.append((cluster.now, len(node.members()))))
+        for _ in range(5):
+            cluster.start(cluster.add_machine())
         await cluster.ready()
         await cluster.sleep(1.0)
 
-    run_cluster(scenario, 6)
+    run_cluster(scenario, 1)
     pauses = [later - at for (at, _), (later, _) in pairwise(seen)]
     assert min(pauses) >= 0.05
     assert seen[-1][1] == 6
