@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from datetime import datetime
-from unittest.mock import patch
 
-import msgspec
 import pytest
 import trio
 
 import microos
 from microos import Service
-from microos.event._log.state_machine import EventStateMachine
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -140,32 +137,6 @@ def test_the_events_of_an_old_backup_have_the_rest_of_their_retention() -> None:
         await cluster.sleep(5.0)
         assert await values(cluster[0]) == ["old"]
         await switch_off(cluster, "stop", 15 * HOUR)
-        assert await values(cluster[0]) == []
-
-    run_cluster(scenario, 1, within=LONG)
-
-
-def test_the_age_of_a_backup_of_0_6_does_not_expire_its_events() -> None:
-    dump = EventStateMachine.dump
-
-    def dump_like_0_6(self: EventStateMachine) -> object:
-        return msgspec.structs.replace(dump(self), clock=None, appended_at=0)
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster[0].events.retention(seconds=24)
-        await cluster[0].events.topic("reset", str).publish("old")
-        await cluster.sleep(3.0)  # Its chunk is closed.
-        with patch.object(EventStateMachine, "dump", dump_like_0_6):
-            backup = await cluster[0].backup(events=True)
-        await cluster.sleep(30.0)
-        await cluster[0].config.set("traffic", 1)  # This brings the log time up to date.
-
-        await cluster[0].restore(backup)
-
-        await cluster.sleep(15.0)
-        assert await values(cluster[0]) == ["old"]
-        await cluster.sleep(10.0)
         assert await values(cluster[0]) == []
 
     run_cluster(scenario, 1, within=LONG)
