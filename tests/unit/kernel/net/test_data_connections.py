@@ -40,6 +40,8 @@ def run(scenario: Callable[[Cluster, Work], Awaitable[None]], **options: Any) ->
         await cluster.sleep(0.1)
         await scenario(cluster, work)
 
+    # Storing a sampled trace would open connections too.
+    options.setdefault("settings", Settings.local(trace={"rate": 0}))
     run_cluster(connected, 3, services=work, data_paths=True, **options)
 
 
