@@ -205,7 +205,9 @@ def test_housekeeping_loses_nothing_and_barely_delays_the_site(site: Deployment)
             client.get("/note/slow").raise_for_status()
             eventually((site.state / "cron").exists, "the cron job runs")
             eventually((site.state / "waiting").exists, "the slow task runs")
+            stopped_at = time.monotonic()
             site.stop(server)
+            restarted_at = time.monotonic()
             server = site.serve()
             site.wait_for_responses()
             (site.state / "go").touch()
@@ -219,4 +221,8 @@ def test_housekeeping_loses_nothing_and_barely_delays_the_site(site: Deployment)
     site.stop(server)
     eventually(lambda: not site.processes(), "no process is left")
     print(f"longest outage: {longest_gap(times):.1f} s, and {usual_outage:.1f} s without microos")
+    print(f"the server stopped from 0 s to {restarted_at - stopped_at:.1f} s")
+    for earlier, later in pairwise(times):
+        if later - earlier > 0.5:
+            print(f"no response from {earlier - stopped_at:.1f} s to {later - stopped_at:.1f} s")
     assert longest_gap(times) <= usual_outage + 5
