@@ -18,7 +18,8 @@ class Elasticsearch {
         var settings = builder.build();
         // The stock launcher expects a complete distribution and won't run as root.
         LogConfigurator.configureESLogging();
-        var modules = PluginsLoader.loadModulesBundles(Path.of(settings.get("path.home"), "modules"));
+        var folder = Path.of(settings.get("path.home"), "modules");
+        var modules = PluginsLoader.loadModulesBundles(folder, false);
         var plugins = PluginsLoader.createPluginsLoader(modules, Set.of(), Map.of(), false);
         new Node(new Environment(settings, null), plugins).start();
         Thread.currentThread().join();

@@ -255,7 +255,10 @@ def cassandra(folder: Path, port: int) -> Server:
         "seed_provider": [{**seeds, "parameters": [{"seeds": f"127.0.0.1:{storage}"}]}],
     }
     (folder / "cassandra.yaml").write_text(json.dumps(settings))  # JSON is YAML.
-    command = [*java("cassandra", 512), f"@{HERE}/cassandra.options"]
+    _, *options = java("cassandra", 512)
+    if not (SERVERS / "openjdk").exists():
+        missing("openjdk")
+    command = [SERVERS / "openjdk/bin/java", *options, f"@{HERE}/cassandra.options"]
     command += [f"-Dcassandra.config=file://{folder}/cassandra.yaml"]
     command += [f"-Dcassandra.storagedir={folder}"]
     command += ["org.apache.cassandra.service.CassandraDaemon"]
@@ -291,7 +294,7 @@ def elasticsearch(folder: Path, port: int) -> Server:
     version = next(module.glob("transport-netty4-*")).stem.rpartition("-")[2]
     (module / "plugin-descriptor.properties").write_text(
         f"name={module.name}\ndescription=HTTP\nversion={version}\n"
-        f"elasticsearch.version={version}\njava.version=17\n"
+        f"elasticsearch.version={version}\njava.version=25\n"
         "classname=org.elasticsearch.transport.netty4.Netty4Plugin\n"
     )
     command += [os.pathsep.join(libraries), HERE / "Elasticsearch.java"]

@@ -1,5 +1,4 @@
-<!-- Elasticsearch and the libraries that it needs. `fetch` copies them to build/servers/elasticsearch.
-     Version 9 requires Java 21. -->
+<!-- Elasticsearch and the libraries that it needs. `fetch` copies them to build/servers/elasticsearch. -->
 <project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>microos.tests</groupId>
@@ -10,12 +9,12 @@
     <dependency>
       <groupId>org.elasticsearch</groupId>
       <artifactId>elasticsearch</artifactId>
-      <version>8.19.21</version>
+      <version>9.5.6</version>
     </dependency>
     <dependency>
       <groupId>org.elasticsearch.plugin</groupId>
       <artifactId>transport-netty4</artifactId>
-      <version>8.19.21</version>
+      <version>9.5.6</version>
     </dependency>
   </dependencies>
 </project>

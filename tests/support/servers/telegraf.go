@@ -1,7 +1,7 @@
 // Telegraf's agent with only the StatsD input and the file output, which is a small fraction of
 // the full build. The only argument is the path of the configuration file.
 //
-// go get github.com/influxdata/telegraf@v1.37.2
+// go get github.com/influxdata/telegraf@v1.41.0
 package main
 
 import (

@@ -9,7 +9,7 @@
     <dependency>
       <groupId>io.zipkin</groupId>
       <artifactId>zipkin-server</artifactId>
-      <version>3.5.1</version>
+      <version>3.6.1</version>
       <classifier>slim</classifier>
       <exclusions>
         <exclusion>
