@@ -31,7 +31,8 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
-PYTHON ?= python3
+# The version in .python-version if it is installed, because it can run all tests and benchmarks.
+PYTHON ?= $(shell named=python$$(cat .python-version); $$named -c '' 2>/dev/null && echo $$named || echo python3)
 # tests/support/servers/fetch reads it too.
 export VENV := .venv
 BIN := $(VENV)/bin
@@ -61,7 +62,7 @@ help:
 # An environment is created only once, so that it keeps its interpreter when PYTHON is omitted later.
 $(BIN)/pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo "$(PYTHON) is not Python 3.11 or later; name one, as in 'make PYTHON=python3.13'" >&2; exit 1; }
+		echo "$(PYTHON) is not Python 3.11 or later; name one, as in 'make PYTHON=python3.14'" >&2; exit 1; }
 	@echo "Creating $(VENV) and installing the dependencies. Later runs skip this."
 	@$(PROGRESS) $(PYTHON) -m venv $(VENV)
 

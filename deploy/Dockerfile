@@ -1,7 +1,7 @@
 # A microos node. Build it from the root of the repository:
 #
 #     docker build --file deploy/Dockerfile --tag microos .
-FROM python:3.13-slim
+FROM python:3.14-slim
 
 # Add the extras of any external engines, as in `auth,cli,http,redis`.
 ARG EXTRAS=auth,cli,http

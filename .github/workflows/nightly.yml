@@ -53,8 +53,12 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.25"
+          go-version: "1.27"
           cache: false
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -62,7 +66,7 @@ jobs:
       - name: Install the system packages
         run: |
           apt-get update
-          apt-get install --yes --no-install-recommends iproute2 maven openjdk-17-jdk-headless
+          apt-get install --yes --no-install-recommends iproute2 maven
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: make test-all PART=${{ matrix.part }} SEED="$SEED" SCALE="$SCALE"
         timeout-minutes: 80
@@ -80,7 +84,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make sim MINUTES=60 SEED="$SEED"
       - name: Save the plans of the runs that failed
         if: failure()
@@ -114,7 +118,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
-        python: ["3.11", "3.14"]
+        python: ["3.11", "3.14", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:

@@ -38,7 +38,10 @@ FILES = {
     "sdist": ROOT / f"dist/microos-{microos.__version__}.tar.gz",
 }
 RESOLUTIONS = {"lowest": "lowest-direct", "newest": "highest"}
-PYTHONS = ("3.11", "3.14")
+PYTHONS = ("3.11", "3.14", "3.15")
+
+WITHOUT_WHEELS = {"3.15": {"cassandra"}}
+"""The extras that can't be installed on a Python version without a compiler."""
 
 TIMEOUT = 900.0
 """Seconds after which a command is considered to hang."""
@@ -95,8 +98,13 @@ def check(kind: str, resolution: str, version: str, directory: Path) -> None:
     run(*UV, "venv", "--quiet", "--python", find_python(version), directory / "venv")
     options = ("--quiet", "--python", python, "--resolution", RESOLUTIONS[resolution])
     binary = ["--only-binary", ":all:", *(["--no-binary", "microos"] if kind == "sdist" else [])]
+    installable = {
+        extra: requirements
+        for extra, requirements in PROJECT["optional-dependencies"].items()
+        if extra not in WITHOUT_WHEELS.get(version, ())
+    }
     extras: dict[str, list[str]]
-    for extras in ({}, PROJECT["optional-dependencies"]):
+    for extras in ({}, installable):
         # uv treats only the requirements on its command line as direct, so they are repeated there.
         requirements = [*PROJECT["dependencies"], *chain.from_iterable(extras.values())]
         package = f"microos[{','.join(extras)}] @ {FILES[kind].as_uri()}"

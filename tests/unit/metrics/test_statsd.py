@@ -159,6 +159,7 @@ def test_an_unavailable_daemon_gets_everything_later(
     assert len(caplog.records) == 1
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_nothing_is_sent_twice_by_later_blocks_or_child_processes(
     registry: Registry, daemons: list[Daemon]
 ) -> None:
