@@ -312,7 +312,7 @@ def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(
         node.events.topic("refund.requested").publish(
             {"id": 2**60 + 1, "note": shop_program.HOSTILE}, key="r-1"
         )
-        expect(page.locator(".map a.warn[aria-label*='consumed by refunds']")).to_be_visible()
+        expect(page.locator(".map a.warn", has_text="consumed by refunds")).to_be_visible()
         expect(page.locator(".map a[href='#/services/refunds']")).to_be_visible()
         expect(page.locator(".map a[href*='microos.task']")).to_have_count(0)
         page.locator("a[href='#/events/groups/refunds']").first.click()

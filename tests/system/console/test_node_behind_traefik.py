@@ -217,7 +217,7 @@ def check_the_console(shop: Deployment) -> None:
         show(page, "overview")
         # Pointing at a service dims all that have no edge to it.
         points = page.locator(".map a[href='#/services/points']")
-        expect(page.locator(".map a[aria-label*='consumed by points']")).to_be_visible()
+        expect(page.locator(".map a", has_text="consumed by points")).to_be_visible()
 
         def has_edge_from_rewards() -> bool:
             points.hover()

@@ -64,7 +64,7 @@ def test_the_map_shows_a_peering_until_and_after_it_fails(tmp_path: Path) -> Non
 
             with opened(browser, f"http://{provider_address}/#token={token_of(rates)}") as page:
                 for importer in ("peering eu", "peering asia"):
-                    expect(page.locator(".map a", has_text=importer)).to_contain_text("importer")
+                    expect(page.get_by_role("link", name=f"{importer}: importer")).to_be_visible()
                 # Once the call has been counted, it is the importer's, and not the relaying node's.
                 expect(page.locator(".map text.lab")).to_have_count(1)
                 expect(page.locator(".map a")).to_have_count(4)  # They and rate, and the topic.

@@ -65,7 +65,7 @@ function EventRow({ event }) {
   const time = formatTime(Date.parse(event.time));
   const traceId = event.traceparent?.split("-")[1];
   const traceLink = html`
-    <a class="link" href="#/traces/${traceId}" aria-label="Trace of the event at ${time}">Open</a>
+    <a class="link" href="#/traces/${traceId}" aria-label="Open the trace from ${time}">Open</a>
   `;
   return html`
     <tr>

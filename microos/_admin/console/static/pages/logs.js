@@ -95,7 +95,7 @@ function Filters({ nodes }) {
   const traceFilter = html`
     <button
       class="tag accent"
-      aria-label="Remove the trace filter"
+      title="Remove the trace filter"
       onClick=${() => setFilter("trace")}
     >
       trace ${query.get("trace")} ×

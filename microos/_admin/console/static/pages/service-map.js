@@ -188,7 +188,7 @@ function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActi
     if (worst) href = `#/events/groups/${encodeURIComponent(worst.group)}`;
     details = lag ? `lag ${formatNumber(lag)}` : "topic";
     const names = subscribers.map((each) => each.group || each.service);
-    label = `Topic ${topic}, consumed by ${names.join(", ")}`;
+    label = `${topic}: ${details}, consumed by ${names.join(", ")}`;
   }
   if (isPeering) {
     const roundTrip = service.latency != null && formatMs(1000 * service.latency);
@@ -204,13 +204,12 @@ function ServiceBox({ service, corner: { x, y }, width, vertical, dimmed, onActi
     <a
       href=${href}
       class="${health === "ok" ? "" : health} ${dimmed ? "off" : ""}"
-      aria-label=${label}
       onPointerEnter=${() => onActive(name)}
       onPointerLeave=${() => onActive(null)}
       onFocus=${() => onActive(name)}
       onBlur=${() => onActive(null)}
     >
-      <title>${fullTitle}</title>
+      <title>${label}</title>
       <rect class="box" x=${x} y=${y} width=${width} height=${BOX_HEIGHT} rx=${topic ? 14 : 4} />
       <text x=${x + 10} y=${y + (isPeering ? 15 : 19)} font-weight="600">${title}</text>
       ${
