@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import make_dataclass
+from functools import partial
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
@@ -62,10 +63,10 @@ class _ClientImporter(Loader):
         assert module.__spec__ is not None
         if existing := module.__spec__.loader_state:
             existing.loader.exec_module(module)
-        vars(module)["__getattr__"] = _placeholder
+        vars(module)["__getattr__"] = partial(_placeholder, module.__name__)
 
 
-def _placeholder(name: str) -> object:
+def _placeholder(module: str, name: str) -> object:
     """Return a stand-in for a public name that a client module lacks."""
     if name.startswith("_"):
         raise AttributeError(name)
@@ -73,4 +74,6 @@ def _placeholder(name: str) -> object:
         return f"{MARKER}.{name}"  # A client's constants are topics.
     # The name may be that of a model or of an error, so this class can serve as both. The marker is
     # a field so that subclasses inherit it.
-    return make_dataclass(name, [(MARKER, int)], bases=(RejectedError,))
+    placeholder = make_dataclass(name, [(MARKER, int)], bases=(RejectedError,))
+    placeholder.__module__ = module  # `raises` would reject an error that microos has defined.
+    return placeholder
