@@ -11,6 +11,7 @@ import pytest
 
 import microos
 from microos import testing
+from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -175,3 +176,59 @@ def test_a_backup_says_what_it_leaves_out(seed: int) -> None:
         ]
 
     scenario()
+
+
+@pytest.mark.parametrize("joining", [0, 1, 3], ids=["restart", "one_joins", "three_join"])
+@pytest.mark.parametrize("delay", [1.5, 2.0, 2.25])
+def test_a_restore_does_not_strand_the_keys_that_are_changing_owners(
+    joining: int, delay: float
+) -> None:
+    """The old epoch goes on changing the ring until its voters notice the restore."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        values = {f"key {number}": number for number in range(20)}
+        await cluster[0].kv.bucket("carts", int).put_many(values)
+        backup = await cluster[0].backup()
+        restorer, other = (number for number in range(3) if number != cluster.leader())
+        if not joining:
+            await cluster.stop(other)
+        for number in [cluster.add_machine() for _ in range(joining)] or [other]:
+            await cluster.open(number)
+        await cluster.sleep(delay)
+
+        await cluster[restorer].restore(backup)
+
+        await cluster.sleep(5.0)
+        for node in cluster.nodes:
+            await node.wait_ready(30.0)
+            assert await node.kv.bucket("carts", int).get_many(list(values)) == values
+
+    run_cluster(scenario, 3, settings=microos.Settings.lan())
+
+
+def test_a_slow_restore_does_not_strand_the_keys_that_moved_meanwhile() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        values = {f"key {number}": number for number in range(20)}
+        await cluster[0].kv.bucket("carts", int).put_many(values)
+        backup = await cluster[0].backup()
+        restorer = (cluster.leader() + 1) % 3
+
+        async def grow() -> None:
+            await cluster.sleep(0.5)
+            for _ in range(3):
+                cluster.start(cluster.add_machine())
+            await cluster.sleep(5.0)
+            cluster.disk(restorer, full=False)
+
+        cluster.start_soon(grow)
+        cluster.disk(restorer, full=True)
+        await cluster[restorer].restore(backup)
+
+        await cluster.sleep(5.0)
+        for node in cluster.nodes:
+            await node.wait_ready(30.0)
+            assert await node.kv.bucket("carts", int).get_many(list(values)) == values
+
+    run_cluster(scenario, 3, settings=microos.Settings.lan())
