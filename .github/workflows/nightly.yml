@@ -14,6 +14,7 @@ env:
   # Each run has a new ID, which it keeps when you rerun its jobs.
   SEED: ${{ github.run_id }}
   SCALE: 2
+  PYTHON: python # Otherwise, `make` prefers the version in .python-version.
 
 jobs:
   # The gate runs these tests too, but always with the same seed.

@@ -4,7 +4,7 @@
 
 A combination has a name such as `sdist-lowest-3.14`, and is run if it contains every word. It gets
 a new virtual environment outside the checkout, where `smoke.py` runs twice: first without extras,
-and then with all of them.
+and then with all that have wheels.
 
 Dependencies are installed from wheels only, so "lowest" means the oldest allowed release that has a
 wheel for that Python version and is compatible with the other extras. The output lists the
@@ -126,7 +126,15 @@ def main(words: list[str]) -> int:
         sys.exit(f"no combination matches {words}; they have names such as wheel-lowest-3.11")
     shutil.rmtree(ROOT / "dist", ignore_errors=True)
     # This builds the wheel from the sdist, with the pinned version of hatchling.
-    build = (*UV, "build", "--quiet", "--build-constraints", "constraints.txt")
+    build = (
+        *UV,
+        "build",
+        "--quiet",
+        "--build-constraints",
+        "constraints.txt",
+        "--python",
+        sys.executable,
+    )
     subprocess.run(build, cwd=ROOT, check=True)
     failures = 0
     for kind, resolution, version in combinations:
