@@ -32,7 +32,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.timing.backoff import Backoff
-from microos._base.types import NodeId
+from microos._base.types import NodeId, unpack_position
 from microos.ring.epochs import REPLICAS, is_valid_member
 from microos.ring.liveness import RingLiveness
 from microos.ring.reports import RingMemberView
@@ -50,7 +50,12 @@ class EpochPlan(NamedTuple):
 
 
 def plan_epoch(
-    liveness: RingLiveness, overdue: Collection[NodeId], now: float, *, is_majority_stopping: bool
+    liveness: RingLiveness,
+    overdue: Collection[NodeId],
+    now: float,
+    *,
+    is_majority_stopping: bool,
+    cluster_epoch: int,
 ) -> tuple[EpochPlan | None, float]:
     """Work out the next epoch.
 
@@ -59,6 +64,7 @@ def plan_epoch(
         overdue: The members that have been dead for long enough to be removed.
         now: The time on the leader's clock.
         is_majority_stopping: Whether most voters are stopping or down.
+        cluster_epoch: The epoch of the leader's Raft log, which a restore or a recovery raises.
 
     Returns:
         The plan, or None if the ring should stay as it is; and when to ask again because a
@@ -90,8 +96,13 @@ def plan_epoch(
         if view.state == "left" or (has_restarted and owner.node_id not in members):
             exited.append(owner)
 
+    # A restore keeps the ring as its own node has it, but the old log goes on changing the ring
+    # until the other voters notice. Their replicas are then ahead of the new log, and never go back
+    # to an older revision. They would turn our requests away, and never report on a migration that
+    # they have seen end. So each new log gets a ring epoch of its own, even if no key moves.
+    changed_in, _ = unpack_position(state.revision)
     sorted_members = tuple(members[node_id] for node_id in sorted(members))
-    if sorted_members == state.members and not exited:
+    if sorted_members == state.members and not exited and changed_in >= cluster_epoch:
         return None, probation_ends_at
     return EpochPlan(sorted_members, tuple(exited)), probation_ends_at
 

@@ -226,7 +226,11 @@ class RingPlanner:
             return PauseRing(PAUSE_REASON)
 
         plan, probation_ends_at = plan_epoch(
-            liveness, overdue, now, is_majority_stopping=self._table.is_majority_stopping
+            liveness,
+            overdue,
+            now,
+            is_majority_stopping=self._table.is_majority_stopping,
+            cluster_epoch=self._table.cluster_epoch,
         )
         self._wake_by(probation_ends_at)
         if plan is None:

@@ -193,6 +193,11 @@ class Replica:
             return False
         if current == old.current(slot):
             return slot in self.synced
+        if ring.next(slot) and not old.next(slot):
+            # Within one epoch, a slot can't get other owners and start migrating again. So a
+            # restore has undone a migration that we saw end (`next_epoch.py`), and we have missed
+            # nothing. If we stopped voting, the slot might have too few replicas to copy from.
+            return slot in self.synced
         # The slot has settled, so this node votes if it was ready to take over.
         return current == old.next(slot) and slot in self.ready
 

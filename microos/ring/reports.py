@@ -60,6 +60,8 @@ class RingMemberTable(msgspec.Struct, frozen=True):
     """The leader's own health score, where 0 is healthy."""
     is_majority_stopping: bool = False
     """Whether most voters are stopping or down, and could later return without the others."""
+    cluster_epoch: int = 0
+    """The epoch of the leader's Raft log."""
 
 
 class InSyncReport(msgspec.Struct, frozen=True, array_like=True):

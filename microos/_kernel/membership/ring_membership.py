@@ -264,11 +264,11 @@ class RingMembership:
                     away.remove(member.node_id)
         return len(away) >= majority(len(voters))
 
-    def table(self, voters: Sequence[NodeId]) -> RingMemberTable:
+    def table(self, voters: Sequence[NodeId], cluster_epoch: int) -> RingMemberTable:
         """Return the members and this node's own health score, for the ring planner."""
-        return RingMemberTable(
-            self.views(), self._membership.core.score, self.is_majority_stopping(voters)
-        )
+        score = self._membership.core.score
+        is_majority_stopping = self.is_majority_stopping(voters)
+        return RingMemberTable(self.views(), score, is_majority_stopping, cluster_epoch)
 
     def views(self) -> tuple[RingMemberView, ...]:
         """Return the ring planner's view of all members."""

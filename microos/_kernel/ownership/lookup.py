@@ -55,7 +55,9 @@ class RingOwnership:
             clock=local.runtime.clock,
             settings=local.settings.ring,
             state=lambda: self.state_machine.state,
-            member_table=lambda: members.adverts.table(log.configuration.voters),
+            member_table=lambda: members.adverts.table(
+                log.configuration.voters, local.files.identity.epoch
+            ),
             leads=log.leads,
             submit=self._submit,
             observe=self.report_event,

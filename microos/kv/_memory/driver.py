@@ -324,10 +324,7 @@ class StoreDriver(StoreCoordinator):
         self._changed.set()
         core = self._core
         if core is not None:
-            ring, _ = self._kernel.ring.current()
-            core.receive(RingChanged(ring), self.scheduler.now())
-            if ring.revision < core.ring.revision:  # A restore has undone changes; see `_report`.
-                self._reporting.next_due = self.scheduler.now()
+            core.receive(RingChanged(self._kernel.ring.current()[0]), self.scheduler.now())
             self._tell_mirror_and_paths(ring=core.ring)
             core.anti_entropy.exchange_clocks()
             self.watches.reroute()
@@ -510,19 +507,9 @@ class StoreDriver(StoreCoordinator):
         self._reporting.revision = revision
         self._reporting.slot_count = len(ready)
         self._reporting.sent_at = now
-
-        # A restore keeps the ring as its node has it, but the old cluster epoch goes on until the
-        # other voters notice. If it settles slots meanwhile, our core ends up ahead of the log, in
-        # which they are still migrating. The new leader would wait for our report forever.
-        slots = list(ready)
-        _, logged = self._kernel.ring.current()
-        if logged.revision < revision:
-            synced = core.replica.synced
-            slots += [slot for slot in synced if core.ring.current(slot) == logged.next[slot]]
-
-        self._reporting.next_due = now + REPORT_REPEAT_INTERVAL if slots else inf
-        if slots:
-            self._kernel.ring.report(InSyncReport(core.me, revision, slot_set(slots)))
+        self._reporting.next_due = now + REPORT_REPEAT_INTERVAL if ready else inf
+        if ready:
+            self._kernel.ring.report(InSyncReport(core.me, revision, slot_set(ready)))
 
     # State.
 

@@ -207,28 +207,45 @@ def test_a_restore_does_not_strand_the_keys_that_are_changing_owners(
     run_cluster(scenario, 3, settings=microos.Settings.lan())
 
 
-def test_a_slow_restore_does_not_strand_the_keys_that_moved_meanwhile() -> None:
+@pytest.mark.parametrize("meanwhile", ["three_join", "one_comes_and_goes", "one_dies"])
+def test_a_slow_restore_does_not_strand_the_keys_that_moved_meanwhile(meanwhile: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        values = {f"key {number}": number for number in range(20)}
+        if meanwhile == "one_dies":
+            for _ in range(2):
+                await cluster.open(cluster.add_machine())
+            await cluster.sleep(5.0)
+        values = {f"key {number}": number for number in range(100)}
         await cluster[0].kv.bucket("carts", int).put_many(values)
         backup = await cluster[0].backup()
         restorer = (cluster.leader() + 1) % 3
 
-        async def grow() -> None:
+        async def change_members() -> None:
             await cluster.sleep(0.5)
-            for _ in range(3):
-                cluster.start(cluster.add_machine())
-            await cluster.sleep(5.0)
-            cluster.disk(restorer, full=False)
+            if meanwhile == "one_dies":
+                await cluster.sleep(4.0)
+            elif meanwhile == "three_join":
+                for _ in range(3):
+                    cluster.start(cluster.add_machine())
+                await cluster.sleep(5.0)
+            else:
+                await cluster.open(cluster.add_machine())
+                await cluster.sleep(3.0)
+                cluster.crash(3)
+                await cluster.sleep(10.0)
+            cluster.disk(restorer, stalled=False)
 
-        cluster.start_soon(grow)
-        cluster.disk(restorer, full=True)
-        await cluster[restorer].restore(backup)
+        if meanwhile == "one_dies":
+            cluster.crash(4, silent=True)
+            await cluster.wait_until(lambda: bool(cluster.logged("gossip.died")), 30.0)
+            await cluster.sleep(3.0)  # It is about to be replaced.
+        cluster.start_soon(change_members)
+        cluster.disk(restorer, stalled=True)
+        await cluster[restorer].restore(backup, timeout=60.0)
 
-        await cluster.sleep(5.0)
+        await cluster.sleep(20.0)
         for node in cluster.nodes:
             await node.wait_ready(30.0)
             assert await node.kv.bucket("carts", int).get_many(list(values)) == values
 
-    run_cluster(scenario, 3, settings=microos.Settings.lan())
+    run_cluster(scenario, 3, settings=microos.Settings.lan(ring={"replace_after": 3.0}))
