@@ -308,10 +308,15 @@ class CacheLookup:
     async def _write_value(self, data: bytes, claim: Version, ended: trio.Event) -> None:
         """Replace our claim with the value. A conflict means that the claim is already gone."""
         cache = self._cache
+        # In a slow store, this write waits behind the claims that the other nodes have lost. If we
+        # gave up after `kv.timeout`, the next loader would meet the same queue, and so on forever.
+        timeout = max(cache.timeout, cache.kernel.settings.kv.timeout)
         try:
             # The condition is what keeps a load that predates an invalidation out of the cache.
             with suppress(ConflictError), never_refused():
-                await cache.values.put(self._key, VALUE + data, ttl=cache.ttl, if_version=claim)
+                await cache.values.put(
+                    self._key, VALUE + data, ttl=cache.ttl, if_version=claim, timeout=timeout
+                )
         except MicroosError as error:
             self.has_failed = True
             cache.report_unstored(error)
@@ -332,8 +337,10 @@ class CacheLookup:
         claim = self._claim
         self._claim = None
         if claim is not None:
-            is_spare = self._cache.kernel.members.patience.factor > 1.0 and not self.has_failed
-            give_up = self._keep_as_spare if is_spare else self._release
+            # The node takes a while to notice that the cluster is slow, so the claim counts too.
+            patience = self._cache.kernel.members.patience
+            is_slow = patience.factor > 1.0 or self._claim_latency > STORE_TIME_MIN
+            give_up = self._keep_as_spare if is_slow and not self.has_failed else self._release
             self._cache.kernel.tasks.spawn(partial(give_up, claim))
 
     async def _keep_as_spare(self, claim: Version) -> None:

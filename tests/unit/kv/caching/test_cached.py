@@ -267,7 +267,8 @@ def test_one_caller_takes_over_from_a_process_that_has_ended(
 
 @pytest.mark.sim
 @pytest.mark.slow
-def test_a_slow_store_is_not_swamped_by_the_callers_that_miss() -> None:
+@pytest.mark.seeds(6)
+def test_a_slow_store_is_not_swamped_by_the_callers_that_miss(seed: int) -> None:
     @microos.cached(ttl=60.0, name="weather")
     async def load() -> int:
         await cluster.sleep(0.5)
@@ -277,11 +278,12 @@ def test_a_slow_store_is_not_swamped_by_the_callers_that_miss() -> None:
         await ready(cluster)
         cluster.set_fault_profile(latency=0.15)
 
-        failed_until = await call_steadily(cluster, per_second=16, seconds=15)
+        failed_until = await call_steadily(cluster, per_second=16, seconds=25)
 
-        assert failed_until < 12.0
+        # Each node's claim and then the value are written in turn, which takes up to 2 s apiece.
+        assert failed_until < 15.0
 
-    cluster = Cluster(5, services=lambda _: [weather_service(load)])
+    cluster = Cluster(5, seed=seed, services=lambda _: [weather_service(load)])
     cluster.run(scenario)
 
 
