@@ -13,7 +13,7 @@ from microos import Node
 from microos._base.types import Version
 from microos._kernel.execution.handle import HandlerDeadline, current_deadline
 from microos.gossip.members import MemberState
-from microos.kv._caching.cache import STORE_TIME_MIN, CacheLookup, ResultCache
+from microos.kv._caching.cache import CLAIM, STORE_TIME_MIN, CacheLookup, ResultCache
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -68,6 +68,9 @@ def test_a_load_that_started_before_its_slow_claim_arrived_stores_nothing(
         impatient.close()
         await cluster.sleep(0.1)
 
+        spare = await cache.claims.read(b"another key")
+        assert spare is not None and spare.value.startswith(CLAIM)
+        await cluster.sleep(cache.kernel.settings.kv.timeout)
         assert await cache.claims.read(b"another key") is None
 
     run(scenario)
