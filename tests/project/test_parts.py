@@ -110,7 +110,7 @@ def test_all_parts_run_every_night_and_before_a_release() -> None:
     assert nightly["jobs"]["all"]["strategy"]["matrix"]["part"] == list(PARTS)
     commands = [step.get("run", "") for step in nightly["jobs"]["all"]["steps"]]
     assert 'make test-all PART=${{ matrix.part }} SEED="$SEED" SCALE="$SCALE"' in commands
-    assert nightly["env"] == {"SEED": "${{ github.run_id }}", "SCALE": 2}
+    assert nightly["env"] == {"SEED": "${{ github.run_id }}", "SCALE": 2, "PYTHON": "python"}
     assert release["nightly"]["uses"].endswith("/nightly.yml")
     assert "nightly" in release["publish"]["needs"]
 

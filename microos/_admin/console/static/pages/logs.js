@@ -93,11 +93,7 @@ function Filters({ nodes }) {
     </button>
   `;
   const traceFilter = html`
-    <button
-      class="tag accent"
-      title="Remove the trace filter"
-      onClick=${() => setFilter("trace")}
-    >
+    <button class="tag accent" title="Remove the trace filter" onClick=${() => setFilter("trace")}>
       trace ${query.get("trace")} ×
     </button>
   `;
