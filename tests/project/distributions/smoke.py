@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import make_dataclass
 from datetime import datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from importlib import import_module, metadata
@@ -389,8 +390,6 @@ def check_pydantic(node: Node) -> None:
 
 
 def check_sql(node: Node) -> None:
-    from dataclasses import make_dataclass
-
     order = make_dataclass("Order", [("customer", str)])
     node.db.serve("orders", f"sqlite:///{Path.cwd()}/orders.db")
     orders: microos.blocking.Table[Any] = node.db.table("orders", order, database="orders")
@@ -406,19 +405,28 @@ def check_yaml(node: Node) -> None:
 
 DATABASES = ("cassandra", "elasticsearch", "mysql", "opensearch", "postgresql")
 ENGINES = {"kafka": "event", "memcached": "kv", "redis": "kv"}
+DRIVER_TIMEOUT = 5.0
 
 
 def check_driver(node: Node, extra: str) -> None:
     address = f"127.0.0.1:{free_port()}"
     try:
+        # A node starts without its engines, so only an operation reports the error.
         if extra in DATABASES:
             node.db.serve(extra, f"{extra}://{address}/shop")
+            order = make_dataclass("Order", [("customer", str)])
+            node.db.table("orders", order, database=extra).count(timeout=DRIVER_TIMEOUT)
         else:
-            with ready_node(**{ENGINES[extra]: {"backend": f"{extra}://{address}"}}):
-                pass
+            with ready_node(**{ENGINES[extra]: {"backend": f"{extra}://{address}"}}) as user:
+                if extra == "kafka":
+                    user.events.topic("orders", str).publish("book", timeout=DRIVER_TIMEOUT)
+                else:
+                    user.kv.bucket("carts", str).get("ann", timeout=DRIVER_TIMEOUT)
     except microos.UnavailableError as error:
         # The message quotes the driver, which may give only the address or only the reason.
-        if address not in str(error) and "Connection refused" not in str(error):
+        # Kafka's gives neither, because it keeps reconnecting in the background.
+        signs = (address, "Connection refused", "Kafka did not respond")
+        if not any(sign in str(error) for sign in signs):
             raise
     else:
         raise AssertionError(f"{extra} has connected to a closed port")
@@ -440,7 +448,7 @@ def main(extras: list[str]) -> None:
                     check(node)
                 except Exception as error:
                     errors.append(error)
-        # Each driver retries for three seconds, so they run concurrently.
+        # Each driver retries for a while, so they run concurrently.
         with ThreadPoolExecutor(len(DATABASES) + len(ENGINES)) as pool:
             futures = [pool.submit(check_driver, node, extra) for extra in drivers]
         errors += filter(None, (future.exception() for future in futures))
