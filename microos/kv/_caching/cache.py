@@ -64,7 +64,7 @@ from microos.errors import (
     UnauthorizedError,
     UncertainError,
 )
-from microos.kv._bucket import Bucket, Item
+from microos.kv._bucket import TIMEOUT_MAX, Bucket, Item
 from microos.kv._caching.loaders import LoaderWatch
 
 if TYPE_CHECKING:
@@ -302,7 +302,9 @@ class CacheLookup:
         ended = trio.Event()
         if self._cache.kernel.tasks.spawn(partial(self._write_value, data, claim, ended)):
             self._is_storing = True
-            with self._clock.timeout(self._store_time(at_least=0.0)):
+            # The caller already has its result, so a slow write goes on without it.
+            longest = self._cache.kernel.settings.kv.timeout
+            with self._clock.timeout(min(self._store_time(at_least=0.0), longest)):
                 await ended.wait()
 
     async def _write_value(self, data: bytes, claim: Version, ended: trio.Event) -> None:
@@ -310,7 +312,8 @@ class CacheLookup:
         cache = self._cache
         # In a slow store, this write waits behind the claims that the other nodes have lost. If we
         # gave up after `kv.timeout`, the next loader would meet the same queue, and so on forever.
-        timeout = max(cache.timeout, cache.kernel.settings.kv.timeout)
+        # The cache's timeout may be `inf`, which `put` rejects.
+        timeout = min(max(cache.timeout, cache.kernel.settings.kv.timeout), TIMEOUT_MAX)
         try:
             # The condition is what keeps a load that predates an invalidation out of the cache.
             with suppress(ConflictError), never_refused():

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from math import inf
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 import trio
 
-from microos import Node
+from microos import Node, Settings
 from microos._base.types import Version
 from microos._kernel.execution.handle import HandlerDeadline, current_deadline
 from microos.gossip.members import MemberState
 from microos.kv._caching.cache import CLAIM, STORE_TIME_MIN, CacheLookup, ResultCache
+from tests.support.scenarios.starvation import starve
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -207,3 +209,35 @@ def test_a_value_that_the_caller_rejects_counts_as_a_miss() -> None:
         assert await CacheLookup(cache, KEY).find() == b"fresh"
 
     run(scenario)
+
+
+def test_a_value_is_stored_if_its_load_may_take_forever() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cache = cluster[0].kv._cache("results", ttl=60.0, timeout=inf, near_cache=False)
+        loader = CacheLookup(cache, KEY)
+        assert await loader.find() is None
+
+        await loader.store(b"fresh")
+
+        assert await CacheLookup(cache, KEY).find() == b"fresh"
+
+    run_cluster(scenario, 1)
+
+
+@pytest.mark.slow
+def test_a_loader_without_a_deadline_stops_waiting_for_a_silent_store() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        starve(cluster, range(3), 14.0, wait=0.5)  # This delays the detection of the partition.
+        await cluster.sleep(15.0)
+        loader = lookup_on(cluster[0])
+        assert await loader.find() is None
+        cluster.partition([0], [1, 2])
+
+        started_at = cluster.now
+        await loader.store(b"fresh")
+
+        assert cluster.now - started_at < cluster[0]._kernel.settings.kv.timeout + 0.1
+
+    run_cluster(scenario, 3, settings=Settings.lan())
