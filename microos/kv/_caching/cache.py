@@ -351,7 +351,9 @@ class CacheLookup:
         spares = self._cache.spare_claims
         spares[self._key, claim] = self
         longest = self._cache.kernel.settings.kv.timeout
-        duration = min(SPARE_TIME_RATIO * self._claim_latency, longest)
+        # One slow claim may have been a hiccup, for which the waiting callers mustn't time out.
+        ratio = SPARE_TIME_RATIO if self._cache.kernel.members.patience.factor > 1.0 else 1
+        duration = min(ratio * self._claim_latency, longest)
         await self._clock.sleep(duration)
         if spares.get((self._key, claim)) is self:  # A caller that takes the claim removes it.
             del spares[self._key, claim]

@@ -241,3 +241,30 @@ def test_a_loader_without_a_deadline_stops_waiting_for_a_silent_store() -> None:
         assert cluster.now - started_at < cluster[0]._kernel.settings.kv.timeout + 0.1
 
     run_cluster(scenario, 3, settings=Settings.lan())
+
+
+def test_one_slow_claim_is_soon_released_for_the_waiting_callers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        put_claim = CacheLookup._put_claim
+        delays = [1.5 * STORE_TIME_MIN]
+
+        async def put_slowly_once(lookup: CacheLookup, token: bytes, replaced: Version) -> Version:
+            await cluster.sleep(delays.pop() if delays else 0.0)
+            return await put_claim(lookup, token, replaced)
+
+        monkeypatch.setattr(CacheLookup, "_put_claim", put_slowly_once)
+        await cluster.ready()
+        loader = lookup_on(cluster[0])
+        assert await loader.find() is None
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lookup_on(cluster[0]).find)
+            await cluster.sleep(0.1)
+            loader.close()
+            cancelled_at = cluster.now
+
+        assert cluster.now - cancelled_at < 2.0
+
+    run_cluster(scenario, 1)
