@@ -99,7 +99,7 @@ the value alongside the claim's holder. It therefore doesn't apply once the valu
 """
 
 SPARE_TIME_RATIO = 8
-"""A spare claim is kept for this many times as long as it took to write, up to `kv.timeout`.
+"""A slow cluster keeps a spare claim this many times as long as its write, up to `kv.timeout`.
 
 The callers that are already waiting can't use a spare. If a new claim is quick to get, keeping the
 old one for seconds would make them time out for nothing.
@@ -340,21 +340,26 @@ class CacheLookup:
         claim = self._claim
         self._claim = None
         if claim is not None:
-            # The node takes a while to notice that the cluster is slow, so the claim counts too.
-            patience = self._cache.kernel.members.patience
-            is_slow = patience.factor > 1.0 or self._claim_latency > STORE_TIME_MIN
-            give_up = self._keep_as_spare if is_slow and not self.has_failed else self._release
+            give_up = self._keep_as_spare if self._spare_time() > 0.0 else self._release
             self._cache.kernel.tasks.spawn(partial(give_up, claim))
+
+    def _spare_time(self) -> float:
+        """Return the seconds for which to offer an unused claim to this node's next caller."""
+        kernel = self._cache.kernel
+        if self.has_failed:
+            return 0.0
+        if kernel.members.patience.factor > 1.0:
+            return min(SPARE_TIME_RATIO * self._claim_latency, kernel.settings.kv.timeout)
+        # The node takes a while to notice that the cluster is slow, so a slow claim counts too. But
+        # it may have been a hiccup, after which a long delay would make the waiting callers time
+        # out in a healthy cluster. So they lose only as much as a new claim would take.
+        return self._claim_latency if self._claim_latency > STORE_TIME_MIN else 0.0
 
     async def _keep_as_spare(self, claim: Version) -> None:
         """Offer a claim to this node's next caller, and release it if none comes."""
         spares = self._cache.spare_claims
         spares[self._key, claim] = self
-        longest = self._cache.kernel.settings.kv.timeout
-        # One slow claim may have been a hiccup, for which the waiting callers mustn't time out.
-        ratio = SPARE_TIME_RATIO if self._cache.kernel.members.patience.factor > 1.0 else 1
-        duration = min(ratio * self._claim_latency, longest)
-        await self._clock.sleep(duration)
+        await self._clock.sleep(self._spare_time())
         if spares.get((self._key, claim)) is self:  # A caller that takes the claim removes it.
             del spares[self._key, claim]
             await self._release(claim)
