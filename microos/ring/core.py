@@ -930,16 +930,16 @@ class StoreCore:
         old_revision = self.ring.revision
         changed_slots = self.replica.change_ring(change.ring)
         self._under_replicated = None
-        if not changed_slots:
-            return
-        self._invalidate_routes()
-        self.anti_entropy.ring_changed(changed_slots, now)
+        if changed_slots:
+            self._invalidate_routes()
+            self.anti_entropy.ring_changed(changed_slots, now)
         for number in list(self._handovers):
             # A handover that went on would write a value from before the reset to the new owners.
             write = self._operations.get(number)
             if write is not None and self.ring.resets[write.slot] > old_revision:
                 self.finish(write, NoQuorumError("the slot has been reset", reason="replicas"))
-        # Restart the operations that were waiting for this ring.
+        # Restart the operations that were waiting for this ring, even if no slot has changed. A
+        # scan waits for any newer revision, such as that of the epoch that follows a restore.
         for operation in list(self._operations.values()):
             awaited = operation.awaited_revision
             if awaited is not None and self.ring.revision >= awaited:

@@ -195,9 +195,14 @@ class Replica:
             return slot in self.synced
         if ring.next(slot) and not old.next(slot):
             # Within one epoch, a slot can't get other owners and start migrating again. So a
-            # restore has undone a migration that we saw end (`next_epoch.py`), and we have missed
-            # nothing. If we stopped voting, the slot might have too few replicas to copy from.
-            return slot in self.synced
+            # restore has undone a migration that we saw end (`next_epoch.py`). The owners that it
+            # brings back have missed the writes since, but one that never saw it end still votes.
+            # If we missed a write too, the two of us would be a quorum without it, so we must be
+            # filled again. But if those owners have been removed from the ring, the fill would wait
+            # for them forever, and the remaining ones already make up the only quorum.
+            brought_back = set(current) - set(old.current(slot))
+            is_any_a_member = any(member.owner in brought_back for member in ring.members)
+            return slot in self.synced and not is_any_a_member
         # The slot has settled, so this node votes if it was ready to take over.
         return current == old.next(slot) and slot in self.ready
 

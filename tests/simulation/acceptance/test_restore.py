@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -249,3 +251,73 @@ def test_a_slow_restore_does_not_strand_the_keys_that_moved_meanwhile(meanwhile:
             assert await node.kv.bucket("carts", int).get_many(list(values)) == values
 
     run_cluster(scenario, 3, settings=microos.Settings.lan(ring={"replace_after": 3.0}))
+
+
+@pytest.mark.parametrize("delay", [0.0, 1.3], ids=["in_the_same_epoch", "in_the_next_epoch"])
+def test_owners_that_a_restore_brings_back_do_not_outvote_a_write(delay: float) -> None:
+    """The restorer never saw its keys move, and another owner has missed the writes since."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].kv.bucket("carts", int).put("the ring has formed", 1)
+        backup = await cluster[0].backup()
+        leader = cluster.leader()
+        reader, restorer = sorted(number for number in range(3) if number != leader)
+        keys: list[str] = []
+
+        async def move_keys() -> None:
+            await cluster.sleep(0.5)
+            await cluster.open(cluster.add_machine())
+            await cluster.sleep(5.0)
+            for key in (f"key {number}" for number in range(100)):
+                owners = cluster.replica_owners("carts", key)
+                if restorer not in owners and owners[0] != reader:
+                    keys.append(key)
+            cluster.disk(restorer, stalled=False)
+
+        cluster.start_soon(move_keys)
+        cluster.disk(restorer, stalled=True)
+        await cluster[restorer].restore(backup, timeout=60.0)
+        assert keys
+
+        async def join() -> None:
+            await cluster.sleep(delay)
+            cluster.start(cluster.add_machine())
+
+        cluster.start_soon(join)
+        cluster.break_link(reader, leader)
+        cluster.break_link(reader, 3)
+        for key in keys:
+            await cluster[3].kv.bucket("carts", int).put(key, 1, if_absent=True)
+
+        async def keep_reading(key: str) -> None:
+            while True:
+                with suppress(microos.UnavailableError):
+                    assert await cluster[reader].kv.bucket("carts", int).get(key, timeout=0.5) == 1
+                await cluster.sleep(0.2)
+
+        for key in keys:
+            cluster.start_soon(partial(keep_reading, key))
+        await cluster.sleep(8.0)
+
+    run_cluster(scenario, 3, settings=microos.Settings.lan())
+
+
+def test_listing_keys_outlasts_the_ring_epoch_that_follows_a_restore() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].kv.bucket("carts", int).put("key", 1)
+        await cluster[0].restore(await cluster[0].backup())
+
+        async def fall_behind() -> None:
+            await cluster.sleep(0.7)
+            cluster.disk(2, stalled=True)
+            await cluster.sleep(1.5)
+            cluster.disk(2, stalled=False)
+
+        cluster.start_soon(fall_behind)
+        for _ in range(30):
+            assert await cluster[2].kv.bucket("carts", int).list_keys() == ["key"]
+            await cluster.sleep(0.1)
+
+    run_cluster(scenario, 3, settings=microos.Settings.lan())
