@@ -193,13 +193,14 @@ class Replica:
             return False
         if current == old.current(slot):
             return slot in self.synced
-        if ring.next(slot) and not old.next(slot):
-            # Within one epoch, a slot can't get other owners and start migrating again. So a
-            # restore has undone a migration that we saw end (`next_epoch.py`). The owners that it
-            # brings back have missed the writes since, but one that never saw it end still votes.
-            # If we missed a write too, the two of us would be a quorum without it, so we must be
-            # filled again. But if those owners have been removed from the ring, the fill would wait
-            # for them forever, and the remaining ones already make up the only quorum.
+        if ring.next(slot) and current != old.next(slot):
+            # Within one epoch, a slot can't both settle on owners that we never saw as its next
+            # ones and migrate again. So a restore has undone a migration that we saw end
+            # (`next_epoch.py`), and has brought back owners that lack the writes since.
+            #
+            # One of those that never saw the end still votes. If we missed a write too, the two of
+            # us would be a quorum without it, so we must be filled again. But if they have been
+            # removed from the ring, that fill could wait for them forever, so we keep our vote.
             brought_back = set(current) - set(old.current(slot))
             is_any_a_member = any(member.owner in brought_back for member in ring.members)
             return slot in self.synced and not is_any_a_member

@@ -209,11 +209,13 @@ def test_a_restore_does_not_strand_the_keys_that_are_changing_owners(
     run_cluster(scenario, 3, settings=microos.Settings.lan())
 
 
-@pytest.mark.parametrize("meanwhile", ["three_join", "one_comes_and_goes", "one_dies"])
+@pytest.mark.parametrize(
+    "meanwhile", ["three_join", "one_comes_and_goes", "one_dies", "one_dies_and_one_joins"]
+)
 def test_a_slow_restore_does_not_strand_the_keys_that_moved_meanwhile(meanwhile: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        if meanwhile == "one_dies":
+        if meanwhile.startswith("one_dies"):
             for _ in range(2):
                 await cluster.open(cluster.add_machine())
             await cluster.sleep(5.0)
@@ -226,6 +228,10 @@ def test_a_slow_restore_does_not_strand_the_keys_that_moved_meanwhile(meanwhile:
             await cluster.sleep(0.5)
             if meanwhile == "one_dies":
                 await cluster.sleep(4.0)
+            elif meanwhile == "one_dies_and_one_joins":
+                await cluster.sleep(3.7)
+                cluster.start(cluster.add_machine())
+                await cluster.sleep(0.6)  # The old epoch ends in the middle of this migration.
             elif meanwhile == "three_join":
                 for _ in range(3):
                     cluster.start(cluster.add_machine())
@@ -237,7 +243,7 @@ def test_a_slow_restore_does_not_strand_the_keys_that_moved_meanwhile(meanwhile:
                 await cluster.sleep(10.0)
             cluster.disk(restorer, stalled=False)
 
-        if meanwhile == "one_dies":
+        if meanwhile.startswith("one_dies"):
             cluster.crash(4, silent=True)
             await cluster.wait_until(lambda: bool(cluster.logged("gossip.died")), 30.0)
             await cluster.sleep(3.0)  # It is about to be replaced.
