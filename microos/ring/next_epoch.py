@@ -99,7 +99,8 @@ def plan_epoch(
     # A restore keeps the ring as its own node has it, but the old log goes on changing the ring
     # until the other voters notice. Their replicas are then ahead of the new log, and never go back
     # to an older revision. They would turn our requests away, and never report on a migration that
-    # they have seen end. So each new log gets a ring epoch of its own, even if no key moves.
+    # they have seen end. So if the new log hasn't changed the ring yet, we propose an epoch even
+    # though no key moves. Its revision is above all of theirs.
     changed_in, _ = unpack_position(state.revision)
     sorted_members = tuple(members[node_id] for node_id in sorted(members))
     if sorted_members == state.members and not exited and changed_in >= cluster_epoch:
