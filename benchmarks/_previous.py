@@ -57,8 +57,14 @@ def install(parent: Path = ROOT / "build") -> Path:
         shutil.rmtree(root, ignore_errors=True)
         previous_release.unpack(".", root)
         shutil.rmtree(root / "benchmarks" / "results")  # Its scripts may compare with them.
+
+        # It borrows our servers, so it needs our way of starting them too. Its own was written for
+        # older versions, and may no longer compile.
         (root / "build").mkdir()
-        (root / "build" / "servers").symlink_to(ROOT / "build" / "servers")
+        shutil.rmtree(root / "tests" / "support" / "servers")
+        for folder in ("build/servers", "tests/support/servers"):
+            (root / folder).symlink_to(ROOT / folder)
+
         compileall.compile_dir(root / "microos", quiet=1)  # Installation would do this too.
         venv.create(environment, symlinks=True)
 

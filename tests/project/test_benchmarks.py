@@ -150,3 +150,8 @@ def test_the_previous_release_runs_its_own_code_without_any_variables(
     origin = output("python", "-I", "-c", "import microos; print(microos.__file__)")
     assert Path(origin.strip()).is_relative_to(root)
     assert previous_release.VERSION in output("microos-node", "--version")
+
+    # It has to start our versions of the servers.
+    script = "from tests.support.servers import databases, kafka; print(databases.__file__)"
+    launcher = Path(output("python", "-I", "-c", script).strip())
+    assert launcher.samefile(ROOT / "tests/support/servers/databases.py")
