@@ -201,6 +201,9 @@ class Replica:
             # One of those that never saw the end still votes. If we missed a write too, the two of
             # us would be a quorum without it, so we must be filled again. But if they have been
             # removed from the ring, that fill could wait for them forever, so we keep our vote.
+            #
+            # Membership only approximates whether they are alive. A dead one that is still a member
+            # blocks the fill until an operator removes it, and a removed one may still be voting.
             brought_back = set(current) - set(old.current(slot))
             is_any_a_member = any(member.owner in brought_back for member in ring.members)
             return slot in self.synced and not is_any_a_member

@@ -352,7 +352,7 @@ class CacheLookup:
             return min(SPARE_TIME_RATIO * self._claim_latency, kernel.settings.kv.timeout)
         # The node takes a while to notice that the cluster is slow, so a slow claim counts too. But
         # it may have been a hiccup, after which a long delay would make the waiting callers time
-        # out in a healthy cluster. So they lose only as much as a new claim would take.
+        # out in a healthy cluster. So they wait only as long as this claim took to write.
         return self._claim_latency if self._claim_latency > STORE_TIME_MIN else 0.0
 
     async def _keep_as_spare(self, claim: Version) -> None:
