@@ -55,7 +55,7 @@ TOMBSTONES_MIN = 256
 """Lower bound on the tombstone limit, which otherwise scales with the cluster size."""
 
 NOTICE_INTERVAL = 1.0
-"""Minimum seconds between `DeadNotice`s to one member."""
+"""Minimum seconds between the claims, such as `DeadNotice`s, that one member is asked to refute."""
 
 REMINDERS = 8
 """Maximum number of accusations that are resent to their suspects per probe interval."""
@@ -186,16 +186,19 @@ class UpdateHandler:
         """Return the announced member's entry, which may be new, or None to drop the update."""
         state = self._state
         entry = state.table.entries.get(update.node_id)
-        boot_owner = state.table.boots.get(update.boot)
-        if boot_owner is not None and boot_owner is not entry and boot_owner.is_live:
-            # Datagrams identify their sender by its boot ID, so two live members can't share one.
-            state.out.emit(diagnostics.GossipDropped("boot"))
-            return None
         if entry is not None and update.incarnation <= entry.content_incarnation:
             return None
         if len(encode(update)) > state.out.room:
             # It wouldn't fit in any packet, so it would stay in the broadcast queue forever.
             state.out.emit(diagnostics.GossipDropped("size"))
+            return None
+        boot_owner = state.table.boots.get(update.boot)
+        if boot_owner is not None and boot_owner is not entry and boot_owner.is_live:
+            # Datagrams identify their sender by its boot ID, so two live members can't share one.
+            state.out.emit(diagnostics.GossipDropped("boot"))
+            # Only the process with that ID can expose the forgery. Until it does, a peer that has
+            # accepted the forged member credits it with that process's acks, and keeps it alive.
+            self._notify(boot_owner, update, now)
             return None
         if entry is None:
             if len(state.table.entries) >= MEMBERS_MAX > state.table.size:
@@ -368,10 +371,14 @@ class UpdateHandler:
 
         Failing to reach a member says more about the leaf's network than about the member.
         """
-        is_current = entry.is_live and incarnation >= entry.incarnation
-        if is_current and now - entry.notified_at >= NOTICE_INTERVAL:
+        if entry.is_live and incarnation >= entry.incarnation:
+            self._notify(entry, DeadNotice(entry.incarnation, int(MemberState.DEAD)), now)
+
+    def _notify(self, entry: MemberEntry, claim: DeadNotice | AliveUpdate, now: float) -> None:
+        """Send a member a claim that only it can refute, unless we have only just sent it one."""
+        if now - entry.notified_at >= NOTICE_INTERVAL:
             entry.notified_at = now
-            self._state.send(entry, DeadNotice(entry.incarnation, int(MemberState.DEAD)))
+            self._state.send(entry, claim)
 
     def is_leaf_verdict(self, update: Record, sender: GossipSender, now: float) -> bool:
         """Return whether to ignore a record because it is a leaf's report of another's death."""

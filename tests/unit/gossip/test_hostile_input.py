@@ -323,6 +323,32 @@ def test_a_forged_member_with_the_boot_id_of_a_new_process_does_not_evict_it() -
     sim.run_until(sim.agree, within=20.0)
 
 
+@pytest.mark.seeds(3)
+def test_a_forged_member_that_only_one_peer_has_accepted_is_exposed(seed: int) -> None:
+    """The peer has a wrong address for the boot ID's owner, so it can't ask that itself."""
+    sim = Simulation(seed)
+    deceived, _, _, victim, gone = sim.cluster(5)
+    sim.run(2.0)
+    sim.crash(gone, host_down=True)  # A refused connection would expose the forgery.
+    sim.run_until(sim.agree, within=60.0)
+    node_id, void = victim.me.node_id, gone.me.address
+    later = Incarnation(member(victim, victim).incarnation + 1)
+    sim.sever(deceived, victim)  # Or the forgery would reach the victim with the next ack.
+    forger = GossipSender(BootId(7), address(99))
+    death = DeadUpdate(node_id, later, (), EvidenceKind.REFUSED, 0.0)
+    # The victim refutes its death at once, so the others ignore what is forged in its name.
+    sim.do(victim, lambda core, now: core.receive(death, forger, now))
+    for forgery in (
+        AliveUpdate(node_id, BootId(8), later, "moved", "h", 98, {}, 0, 0, b""),
+        death,
+        AliveUpdate(NodeId("x"), victim.me.boot, later, "x", void.host, void.port, {}, 0, 0, b""),
+    ):
+        deceived.core.receive(forgery, forger, sim.now)
+    sim.run(3.0)
+    sim.heal()
+    sim.run_until(lambda: sim.agree() and sim.same(), within=20.0)
+
+
 def test_a_repeatedly_forged_member_does_not_keep_out_a_new_process() -> None:
     sim = Simulation()
     sim.cluster(6)
