@@ -183,28 +183,35 @@ class UpdateHandler:
             self._record_fetcher.stop(entry.node_id)
 
     def _entry_to_update(self, update: AliveUpdate, now: float) -> MemberEntry | None:
-        """Return the announced member's entry, which may be new, or None to drop the update."""
+        """Return the announced member's entry, which may be new, or None to drop the update.
+
+        An update with another live member's boot ID is shown to that member.
+        """
         state = self._state
         entry = state.table.entries.get(update.node_id)
-        if entry is not None and update.incarnation <= entry.content_incarnation:
-            return None
-        if len(encode(update)) > state.out.room:
-            # It wouldn't fit in any packet, so it would stay in the broadcast queue forever.
-            state.out.emit(diagnostics.GossipDropped("size"))
-            return None
         boot_owner = state.table.boots.get(update.boot)
         if boot_owner is not None and boot_owner is not entry and boot_owner.is_live:
             # Datagrams identify their sender by its boot ID, so two live members can't share one.
             state.out.emit(diagnostics.GossipDropped("boot"))
-            # Only the process with that ID can expose the forgery. Until it does, a peer that has
-            # accepted the forged member credits it with that process's acks, and keeps it alive.
-            self._notify(boot_owner, update, now)
+            # A peer that has accepted the forgery credits it with the owner's acks, and so keeps it
+            # alive until the owner declares it dead. If it names a real member, that one refutes.
+            if self._fits_in_packet(update):
+                self._notify(boot_owner, update, now)
+            return None
+        if entry is not None and update.incarnation <= entry.content_incarnation:
+            return None
+        if not self._fits_in_packet(update):
+            # It would stay in the broadcast queue forever.
+            state.out.emit(diagnostics.GossipDropped("size"))
             return None
         if entry is None:
             if len(state.table.entries) >= MEMBERS_MAX > state.table.size:
                 self._evict_oldest_tombstone(now)  # Departed members must not keep a live one out.
             return self._add_unknown(update.node_id, now)
         return entry
+
+    def _fits_in_packet(self, update: AliveUpdate) -> bool:
+        return len(encode(update)) <= self._state.out.room
 
     def _mark_alive(
         self, entry: MemberEntry, update: AliveUpdate, sender: GossipSender | None, now: float

@@ -323,30 +323,54 @@ def test_a_forged_member_with_the_boot_id_of_a_new_process_does_not_evict_it() -
     sim.run_until(sim.agree, within=20.0)
 
 
-@pytest.mark.seeds(3)
-def test_a_forged_member_that_only_one_peer_has_accepted_is_exposed(seed: int) -> None:
-    """The peer has a wrong address for the boot ID's owner, so it can't ask that itself."""
+@pytest.mark.seeds(10)
+@pytest.mark.parametrize("names_a_real_member", [False, True])
+def test_a_forgery_that_only_one_peer_has_accepted_is_exposed(
+    seed: int, names_a_real_member: bool
+) -> None:
+    """The deceived peer has a wrong address for the boot ID's owner, so another must tell it."""
     sim = Simulation(seed)
-    deceived, _, _, victim, gone = sim.cluster(5)
+    deceived, bystander, _, owner, gone = sim.cluster(5)
     sim.run(2.0)
-    sim.crash(gone, host_down=True)  # A refused connection would expose the forgery.
+    sim.crash(gone, host_down=True)  # At its address, no refused connection exposes a forgery.
     sim.run_until(sim.agree, within=60.0)
-    node_id, void = victim.me.node_id, gone.me.address
-    later = Incarnation(member(victim, victim).incarnation + 1)
-    sim.sever(deceived, victim)  # Or the forgery would reach the victim with the next ack.
+    sim.sever(deceived, owner)  # Or the forgery would reach the owner with the next ack.
     forger = GossipSender(BootId(7), address(99))
-    death = DeadUpdate(node_id, later, (), EvidenceKind.REFUSED, 0.0)
-    # The victim refutes its death at once, so the others ignore what is forged in its name.
-    sim.do(victim, lambda core, now: core.receive(death, forger, now))
-    for forgery in (
-        AliveUpdate(node_id, BootId(8), later, "moved", "h", 98, {}, 0, 0, b""),
-        death,
-        AliveUpdate(NodeId("x"), victim.me.boot, later, "x", void.host, void.port, {}, 0, 0, b""),
-    ):
-        deceived.core.receive(forgery, forger, sim.now)
+
+    # Free the boot ID and spoil its owner's address. The others hear the owner's refutation.
+    later = Incarnation(member(owner, owner).incarnation + 1)
+    moved = AliveUpdate(owner.me.node_id, BootId(8), later, "moved", "h", 98, {}, 0, 0, b"")
+    death = DeadUpdate(owner.me.node_id, later, (), EvidenceKind.REFUSED, 0.0)
+    sim.do(owner, lambda core, now: core.receive(death, forger, now))
+    deceived.core.receive(moved, forger, sim.now)
+    deceived.core.receive(death, forger, sim.now)
+
+    # The bystander reaches the forged incarnation too, so the others find the forgery stale.
+    sim.do(bystander, lambda core, now: core.announce(b"new", now))
+    number = member(bystander, bystander).incarnation
+    node_id = bystander.me.node_id if names_a_real_member else NodeId("x")
+    host, port = gone.me.address.host, gone.me.address.port
+    forgery = AliveUpdate(node_id, owner.me.boot, number, "x", host, port, {}, 0, 0, b"")
+    deceived.core.receive(forgery, forger, sim.now)
+    assert node_id in present(deceived)
+    assert owner.me.node_id not in present(deceived)
+
     sim.run(3.0)
     sim.heal()
     sim.run_until(lambda: sim.agree() and sim.same(), within=20.0)
+
+
+def test_a_flood_of_forgeries_is_shown_to_the_owner_of_the_boot_id_once() -> None:
+    sim = Simulation()
+    one, owner = sim.cluster(2)
+    sim.run(2.0)
+    forgery = AliveUpdate(NodeId("x"), owner.me.boot, Incarnation(1), "x", "h", 99, {}, 0, 0, b"")
+    for _ in range(100):
+        one.core.receive(forgery, GossipSender(BootId(7), address(99)), sim.now)
+
+    [(to, payload)] = one.core.take().datagrams
+    assert to == owner.me.address
+    assert decode_datagram(payload)[0].count(forgery) == 1
 
 
 def test_a_repeatedly_forged_member_does_not_keep_out_a_new_process() -> None:
