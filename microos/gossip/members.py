@@ -237,7 +237,7 @@ class MemberEntry(msgspec.Struct, eq=False):
     expiring: bool = False
     """Whether this is a tombstone past half its TTL, and therefore excluded from the digest."""
     notified_at: float = float("-inf")
-    """When this node last sent the member a claim to refute, such as a `DeadNotice`."""
+    """When this node last sent the member a `DeadNotice` or a forgery of its boot ID."""
     leapt_at: float = float("-inf")
     """When another node last reported an implausibly large incarnation or version increase."""
     heard_at: float = float("-inf")

@@ -55,7 +55,7 @@ TOMBSTONES_MIN = 256
 """Lower bound on the tombstone limit, which otherwise scales with the cluster size."""
 
 NOTICE_INTERVAL = 1.0
-"""Minimum seconds between the claims, such as `DeadNotice`s, that one member is asked to refute."""
+"""Minimum seconds between `DeadNotice`s or forwarded forgeries to one member."""
 
 REMINDERS = 8
 """Maximum number of accusations that are resent to their suspects per probe interval."""
@@ -185,7 +185,7 @@ class UpdateHandler:
     def _entry_to_update(self, update: AliveUpdate, now: float) -> MemberEntry | None:
         """Return the announced member's entry, which may be new, or None to drop the update.
 
-        An update with another live member's boot ID is shown to that member.
+        An update with another live member's boot ID is forwarded to that member.
         """
         state = self._state
         entry = state.table.entries.get(update.node_id)
@@ -193,8 +193,9 @@ class UpdateHandler:
         if boot_owner is not None and boot_owner is not entry and boot_owner.is_live:
             # Datagrams identify their sender by its boot ID, so two live members can't share one.
             state.out.emit(diagnostics.GossipDropped("boot"))
-            # A peer that has accepted the forgery credits it with the owner's acks, and so keeps it
-            # alive until the owner declares it dead. If it names a real member, that one refutes.
+            # A peer that has accepted the forgery credits it with the owner's acks, and so never
+            # suspects it. Only the owner can be sure that it is forged (see `on_alive`), so we
+            # forward it there. We do so even if it is stale here, because it isn't for that peer.
             if self._fits_in_packet(update):
                 self._notify(boot_owner, update, now)
             return None
@@ -381,11 +382,11 @@ class UpdateHandler:
         if entry.is_live and incarnation >= entry.incarnation:
             self._notify(entry, DeadNotice(entry.incarnation, int(MemberState.DEAD)), now)
 
-    def _notify(self, entry: MemberEntry, claim: DeadNotice | AliveUpdate, now: float) -> None:
-        """Send a member a claim that only it can refute, unless we have only just sent it one."""
+    def _notify(self, entry: MemberEntry, notice: DeadNotice | AliveUpdate, now: float) -> None:
+        """Send a member a `DeadNotice` or a forgery of its boot ID, unless it has just had one."""
         if now - entry.notified_at >= NOTICE_INTERVAL:
             entry.notified_at = now
-            self._state.send(entry, claim)
+            self._state.send(entry, notice)
 
     def is_leaf_verdict(self, update: Record, sender: GossipSender, now: float) -> bool:
         """Return whether to ignore a record because it is a leaf's report of another's death."""

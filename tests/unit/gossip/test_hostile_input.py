@@ -337,7 +337,8 @@ def test_a_forgery_that_only_one_peer_has_accepted_is_exposed(
     sim.sever(deceived, owner)  # Or the forgery would reach the owner with the next ack.
     forger = GossipSender(BootId(7), address(99))
 
-    # Free the boot ID and spoil its owner's address. The others hear the owner's refutation.
+    # Make `deceived` believe that the owner restarted elsewhere and died, which frees its boot ID
+    # there. The owner refutes its death to everyone else.
     later = Incarnation(member(owner, owner).incarnation + 1)
     moved = AliveUpdate(owner.me.node_id, BootId(8), later, "moved", "h", 98, {}, 0, 0, b"")
     death = DeadUpdate(owner.me.node_id, later, (), EvidenceKind.REFUSED, 0.0)
@@ -345,12 +346,12 @@ def test_a_forgery_that_only_one_peer_has_accepted_is_exposed(
     deceived.core.receive(moved, forger, sim.now)
     deceived.core.receive(death, forger, sim.now)
 
-    # The bystander reaches the forged incarnation too, so the others find the forgery stale.
+    # A forgery that names the bystander is stale to the others, which know its incarnation.
     sim.do(bystander, lambda core, now: core.announce(b"new", now))
-    number = member(bystander, bystander).incarnation
+    incarnation = member(bystander, bystander).incarnation
     node_id = bystander.me.node_id if names_a_real_member else NodeId("x")
     host, port = gone.me.address.host, gone.me.address.port
-    forgery = AliveUpdate(node_id, owner.me.boot, number, "x", host, port, {}, 0, 0, b"")
+    forgery = AliveUpdate(node_id, owner.me.boot, incarnation, "x", host, port, {}, 0, 0, b"")
     deceived.core.receive(forgery, forger, sim.now)
     assert node_id in present(deceived)
     assert owner.me.node_id not in present(deceived)
@@ -360,13 +361,14 @@ def test_a_forgery_that_only_one_peer_has_accepted_is_exposed(
     sim.run_until(lambda: sim.agree() and sim.same(), within=20.0)
 
 
-def test_a_flood_of_forgeries_is_shown_to_the_owner_of_the_boot_id_once() -> None:
+def test_a_flood_of_forgeries_is_forwarded_to_the_owner_of_the_boot_id_once() -> None:
     sim = Simulation()
     one, owner = sim.cluster(2)
     sim.run(2.0)
     forgery = AliveUpdate(NodeId("x"), owner.me.boot, Incarnation(1), "x", "h", 99, {}, 0, 0, b"")
-    for _ in range(100):
-        one.core.receive(forgery, GossipSender(BootId(7), address(99)), sim.now)
+    too_large = replace(forgery, labels={"padding": "x" * sim.settings.datagram_size})
+    for update in [too_large, forgery] * 50:
+        one.core.receive(update, GossipSender(BootId(7), address(99)), sim.now)
 
     [(to, payload)] = one.core.take().datagrams
     assert to == owner.me.address
