@@ -7,6 +7,7 @@ import pytest
 import trio
 
 import microos
+from microos.router import Policy
 from tests.support.scenarios.clients import start_client
 from tests.support.scenarios.starvation import starve
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -35,6 +36,8 @@ def test_the_next_caller_uses_a_claim_that_came_too_late() -> None:
 
         await cluster.ready()
         clients = [await start_client(cluster, number) for number in (3, 4)]
+        for client in clients:  # After five timeouts, a breaker would keep the next callers away.
+            client.router.apply("shop.products", Policy(breaker=None))
         starve(cluster, range(3), 90.0, wait=0.5)
         for _ in range(25):
             for client in clients:
