@@ -375,9 +375,10 @@ def overtime_for(config: Config, plan: list[Fault]) -> int:
     kinds = {fault.kind for fault in plan}
     seconds = 0.0
 
-    # Siblings take each other's silence for load, and may wait 15 s before they redial.
+    # Siblings take each other's silence for load, and may wait 16 s before they redial. Requests
+    # must succeed from 5.5 s into the usual tail, so this leaves them 1.5 s after the redial.
     if config.hosts and "forget" in kinds:
-        seconds += 8
+        seconds += 12
 
     # A faulty member can raise the others' incarnations and version clocks by one leap per
     # `LEAP_INTERVAL`. A node that restarts has to catch up at that same pace, and until it has, the
