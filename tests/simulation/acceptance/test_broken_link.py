@@ -130,6 +130,25 @@ def test_a_client_moves_on_from_the_member_that_it_cannot_reach(how: LinkFault) 
 
 
 @pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
+@pytest.mark.parametrize("delay", [0.0, 1.0, 2.0, 3.0])
+def test_a_last_message_does_not_make_a_broken_link_pass_for_a_slow_one(delay: float) -> None:
+    """With some of these delays, the message arrives while a freshness check is unanswered."""
+
+    async def scenario(cluster: Cluster) -> None:
+        await start_node(cluster, "client")
+        await cluster.sleep(5.0)
+        member = followed(cluster, 3)
+
+        cluster.break_link(3, member, "outbound")
+        await cluster.sleep(delay)
+        await cluster[0].config.set("limit", 5)
+
+        await cluster.wait_until(lambda: cluster.followed(3) not in (member, None), STALE_AFTER)
+
+    run_cluster(scenario, 4, first=3, settings=SETTINGS)
+
+
+@pytest.mark.guarantee("one-broken-link", "Forwarding and failover")
 def test_a_member_that_misses_the_first_ring_catches_up_within_seconds() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

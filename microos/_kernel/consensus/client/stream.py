@@ -223,10 +223,18 @@ class FeedStream:
                 return True
             raise UnavailableError("the state stream from the member is lagging")
         except MicroosError:
-            is_slow_link = self._clock.now() >= deadline and self.is_receiving
+            is_slow_link = self._clock.now() >= deadline and await self._keeps_receiving()
             if not is_slow_link:
                 raise
         return False
+
+    async def _keeps_receiving(self) -> bool:
+        """Return whether the stream goes on before it has been silent for too long."""
+        # A message that arrived just after a check began proves nothing, because the link may have
+        # broken right behind it. If we took that link for slow, it would get `STALL_TIMEOUT`.
+        with self._clock.timeout_at(self.message_at + self.timeout):
+            await self._replica.progress.park()
+        return self.is_receiving
 
     async def catch_up(self) -> None:
         """Repeat freshness checks back to back, until one completes within `timeout`.
