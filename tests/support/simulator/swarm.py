@@ -376,7 +376,7 @@ def overtime_for(config: Config, plan: list[Fault]) -> int:
     seconds = 0.0
 
     # Siblings take each other's silence for load, and may wait 16 s before they redial. Requests
-    # must succeed from 5.5 s into the usual tail, so this leaves them 1.5 s after the redial.
+    # must succeed from 5.5 s into the shortest tail, so this leaves them 1.5 s after the redial.
     if config.hosts and "forget" in kinds:
         seconds += 12
 

@@ -12,7 +12,8 @@ A missed deadline has two possible causes, which call for opposite reactions:
   snapshot, and a client on a slow link would never get beyond snapshots. So the client stays, for
   as long as it doesn't keep falling further behind.
 
-Before a timeout ends a stream, `FeedStream.is_receiving` therefore tells the two apart.
+Before a timeout ends a stream, `FeedStream.is_receiving` therefore tells the two apart. A late
+freshness check also waits for one more message, because the link may have broken behind the last.
 
 Each stream is a new object with a cancel scope of its own. A request remembers the stream on which
 it began, so a timeout that fires after a failover cancels a scope that is already cancelled, rather
@@ -229,9 +230,10 @@ class FeedStream:
         return False
 
     async def _keeps_receiving(self) -> bool:
-        """Return whether the stream goes on before it has been silent for too long."""
+        """Wait for another message, and return whether it has arrived, at least in part."""
         # A message that arrived just after a check began proves nothing, because the link may have
         # broken right behind it. If we took that link for slow, it would get `STALL_TIMEOUT`.
+        # In return, we needlessly fail over if a slow link has only just delivered its last entry.
         with self._clock.timeout_at(self.message_at + self.timeout):
             await self._replica.progress.park()
         return self.is_receiving
