@@ -98,9 +98,13 @@ class Machine:
         return settings
 
     async def start(self) -> None:
-        """Start the workers that aren't running, with whatever data is on the disk."""
-        # A worker can join its siblings only if it can write its record.
-        while self._ballasts and len(self.workers) > 1:  # noqa: ASYNC110
+        """Start the workers that aren't running, with whatever data is on the disk.
+
+        A lone worker restarts on a full disk. One that must create its data directory, or write the
+        record by which it joins its siblings, would exit with a `StorageError`, so it waits.
+        """
+        needs_space = len(self.workers) > 1 or not self._data_dir.exists()
+        while self._ballasts and needs_space:  # noqa: ASYNC110
             await trio.sleep(0.1)
         for worker in self.workers:
             if not worker.is_running:
