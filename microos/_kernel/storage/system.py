@@ -392,8 +392,10 @@ def _read_holder(lock: int) -> _LockHolder:
 
 def _write_holder(lock: int, fingerprint: bytes) -> None:
     """Record this process as the holder, in place of the previous one."""
-    os.truncate(lock, 0)
-    os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
+    # Emptying the file first would free its block, which a full disk might not give back. Then the
+    # node couldn't restart.
+    length = os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
+    os.truncate(lock, length)
 
 
 def _is_unused(directory: int) -> bool:
@@ -431,10 +433,12 @@ def _in_use(path: Path, holder_pid: str) -> StorageError:
 
 
 def _unusable(path: Path, error: OSError) -> StorageError:
+    is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+    remedy = "free some space" if is_full else "make it writable"
     return StorageError(
-        f"data directory {path} cannot be used: {error.strerror}; make it writable or specify a "
-        "different --data-dir",
-        reason="full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "failed",
+        f"data directory {path} cannot be used: {error.strerror}; {remedy} or specify a different "
+        "--data-dir",
+        reason="full" if is_full else "failed",
         path=str(path),
     )
 

@@ -98,13 +98,9 @@ class Machine:
         return settings
 
     async def start(self) -> None:
-        """Start the workers that aren't running, with whatever data is on the disk.
-
-        A lone worker restarts on a full disk. One that must create its data directory, or write the
-        record by which it joins its siblings, would exit with a `StorageError`, so it waits.
-        """
-        needs_space = len(self.workers) > 1 or not self._data_dir.exists()
-        while self._ballasts and needs_space:  # noqa: ASYNC110
+        """Start the workers that aren't running, with whatever data is on the disk."""
+        # Workers restart on a full disk, but rightly exit if they can't create a data directory.
+        while self._ballasts and not self._data_dir.exists():  # noqa: ASYNC110
             await trio.sleep(0.1)
         for worker in self.workers:
             if not worker.is_running:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
@@ -84,6 +85,30 @@ async def test_path_of_a_file_is_rejected(tmp_path: Path) -> None:
 
     with pytest.raises(StorageError, match="cannot be used"):
         await SystemDisk.acquire(tmp_path / "file")
+
+
+async def test_a_full_disk_can_be_locked_again_but_not_for_the_first_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pwrite = os.pwrite
+
+    def write_without_a_new_block(descriptor: int, data: bytes, offset: int) -> int:
+        if os.fstat(descriptor).st_size == 0:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return pwrite(descriptor, data, offset)
+
+    (tmp_path / "used").mkdir(mode=0o700)
+    (tmp_path / "used" / "lock").write_text("1\n" + "a longer fingerprint " * 5)
+    monkeypatch.setattr(os, "pwrite", write_without_a_new_block)
+
+    for _ in range(2):
+        disk = await SystemDisk.acquire(tmp_path / "used")
+        await disk.close()
+    assert disk.predecessor_ended == bool(boot_id())
+
+    with pytest.raises(StorageError, match="free some space") as caught:
+        await SystemDisk.acquire(tmp_path / "new")
+    assert caught.value.reason == "full"
 
 
 async def test_a_synced_write_to_a_deleted_file_fails(tmp_path: Path) -> None:
