@@ -55,13 +55,14 @@ def evaluate(expression: str) -> Any:
 
 
 def steps(name):
-    print("started", name, file=open("exports", "a"), flush=True)
     try:
+        print("started", name, file=open("exports", "a"), flush=True)
         while not os.path.exists("go"):
             yield 0.05
         print("finished", name, file=open("exports", "a"), flush=True)
-    except GeneratorExit:
+    except (GeneratorExit, SystemExit):  # A child's interrupt may arrive in here, or in the caller.
         print("interrupted", name, file=open("exports", "a"), flush=True)
+        raise
 
 
 @jobs.task
