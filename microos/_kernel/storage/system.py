@@ -74,8 +74,8 @@ class SystemDisk:
         """Lock the directory `path` for this process, creating it with mode 0700 if necessary.
 
         Raises:
-            StorageError: With reason `locked` if another process is using the directory, or
-                `failed` if it is unusable.
+            StorageError: With reason `locked` if another process is using the directory, `full` if
+                there is no space for the lock file, or `failed` if the directory is unusable.
         """
         thread = DiskThread()
         try:
@@ -393,7 +393,8 @@ def _read_holder(lock: int) -> _LockHolder:
 def _write_holder(lock: int, fingerprint: bytes) -> None:
     """Record this process as the holder, in place of the previous one."""
     # Emptying the file first would free its block, which a full disk might not give back. Then the
-    # node couldn't restart.
+    # node couldn't restart. A kill between these steps is safe, because the leftover tail matches
+    # no fingerprint.
     length = os.pwrite(lock, f"{os.getpid()}\n".encode() + fingerprint, 0)
     os.truncate(lock, length)
 
