@@ -158,14 +158,13 @@ def test_the_stream_repeats_the_entries_of_a_cancelled_command(seed: int) -> Non
         client, source = await client_of_a_follower(cluster)
         await client.config.set("count", 0)
         await cluster.sleep(1.0)  # Repeating this command's entries would deliver the next one's.
-        cluster.set_fault_profile(latency=0.01)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client.config.set, "count", 1)
             async with cluster[source].config.watch("count") as states:
                 while (await anext(states)).value != 1:
                     pass
-            await cluster.sleep(0.001)  # The response is now on its way.
+            await cluster.sleep(0.0001)  # The response is on its way, and no packet is this fast.
             nursery.cancel_scope.cancel()
         await cluster.sleep(0.02)
         assert client.config.get("count") == 0
