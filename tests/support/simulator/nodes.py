@@ -572,7 +572,7 @@ class NodesSimulation(Layer):
         machine.node = None
         machine.worker = None
         if machine.directory is not None:
-            self._checker.workers.exited(machine.directory)
+            self._checker.workers.exited(machine.directory, self._checker.oracle.sessions())
 
     def _check_disk(self, machine: Member, crashed: Node | None) -> None:
         if crashed is not None:

@@ -4,7 +4,7 @@
 |---|---|
 | workers.closed | a session is closed only after its process has exited |
 | workers.member | at the end, each directory has a member |
-| workers.sessions | at the end, no worker whose exit its directory can prove still has a session |
+| workers.sessions | at the end, the sessions that a worker had at its proven exit are closed |
 | workers.retired | at the end, the members have cleaned up after all workers that have exited |
 """
 
@@ -32,6 +32,7 @@ class WorkerChecker:
         self._sim = sim
         self._running = running
         self._exited: dict[BootId, SharedDirectory] = {}
+        self._sessions_at_exit: dict[BootId, set[SessionId]] = {}
 
     def committing(self, entry: RaftEntry, sessions: Mapping[SessionId, SessionInfo]) -> None:
         """Check an entry that the oracle, which has `sessions`, is about to apply."""
@@ -44,11 +45,15 @@ class WorkerChecker:
                 if id in sessions and sessions[id].boot in self._running():
                     self._sim.fail("safety", "workers.closed", f"session {id} is still in use")
 
-    def exited(self, directory: SharedDirectory) -> None:
-        """Record that a worker of `directory` has just exited."""
+    def exited(self, directory: SharedDirectory, sessions: Mapping[SessionId, SessionInfo]) -> None:
+        """Record that a worker of `directory` has just exited, while the oracle has `sessions`."""
         for path, record in directory.records.items():
             if path not in directory.live:
                 self._exited |= dict.fromkeys(record.boots, directory)
+        # A request for a session may commit after the member has cleaned up. That session is left
+        # to expire, and holds no lease, because the worker never learned its ID.
+        for boot in self._exited:
+            self._sessions_at_exit.setdefault(boot, set(sessions))
 
     def rebooted(self, directory: SharedDirectory) -> None:
         """Record that a directory can no longer prove that its earlier workers have exited."""
@@ -57,7 +62,11 @@ class WorkerChecker:
     def final(
         self, directories: Iterable[SharedDirectory], sessions: Mapping[SessionId, SessionInfo]
     ) -> None:
-        left = [id for id, info in sessions.items() if info.boot in self._exited]
+        left = [
+            id
+            for id, info in sessions.items()
+            if info.boot in self._exited and id in self._sessions_at_exit[info.boot]
+        ]
         if left:
             self._fail("sessions", f"the sessions {left} outlive their workers")
         for directory in directories:
