@@ -278,6 +278,9 @@ class ReplicatedLog:
     async def close_sessions(self, boots: Collection[BootId], *, timeout: float) -> None:
         """End the sessions of nodes whose processes have exited, which frees all their leases.
 
+        A session whose opening is still in flight is left to expire. It holds no lease, because its
+        process never learned its ID.
+
         Raises:
             NoQuorumError, UncertainError, OverloadedError: If they weren't closed in time.
         """

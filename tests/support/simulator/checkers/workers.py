@@ -50,8 +50,8 @@ class WorkerChecker:
         for path, record in directory.records.items():
             if path not in directory.live:
                 self._exited |= dict.fromkeys(record.boots, directory)
-        # A request for a session may commit after the member has cleaned up. That session is left
-        # to expire, and holds no lease, because the worker never learned its ID.
+        # A request for a session may commit after the member has listed the worker's sessions. That
+        # one is left to expire, and holds no lease, because the worker never learned its ID.
         for boot in self._exited:
             self._sessions_at_exit.setdefault(boot, set(sessions))
 
