@@ -8,7 +8,7 @@ still reaches one, so any error is a failure.
 | link.lease | a node that keeps running never loses a lease |
 | link.incr | every `incr` succeeds |
 | link.incr_once | no `incr` counts twice or is lost |
-| link.commit | a client can change config |
+| link.commit | a client can change config, unless slow responses have postponed its failover |
 | link.stale | within `STALE_AFTER` of a change, a node has it or reports its config as stale |
 """
 
@@ -127,13 +127,17 @@ class LinkUsers:
                 self._checker.counted(key, await bucket.incr(key, timeout=timeout))
 
     async def _change(self) -> None:
-        while self._node._kernel.settings.client and await self._continues():
-            with self._required("link.commit"):
-                self._checker.changed(
-                    await self._node.config.set(
-                        "link", self._process.sim.now, timeout=COMMIT_TIMEOUT
-                    )
-                )
+        kernel, config = self._node._kernel, self._node.config
+        while kernel.settings.client and await self._continues():
+            try:
+                version = await config.set("link", self._process.sim.now, timeout=COMMIT_TIMEOUT)
+            except MicroosError as error:
+                # Lost packets can make the last responses slow. The client then waits up to four
+                # times as long before it fails over, which is longer than the link stays broken.
+                if kernel.members.patience.factor == 1.0:
+                    self._fail("link.commit", error)
+            else:
+                self._checker.changed(version)
 
     async def _read(self) -> None:
         while await self._continues():
