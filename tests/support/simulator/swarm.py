@@ -14,6 +14,7 @@ from random import Random
 import msgspec
 
 from microos._base.types import LEAP_INTERVAL, region_of
+from microos._kernel.net.resumption import KEEPALIVE_WAIT
 from microos.settings import GossipSettings, KvSettings, RaftSettings, RingSettings
 from microos.testing._sim.network import BREAKAGES, FaultProfile
 from microos.testing._sim.simulation import MILLISECOND, SECOND, exponential
@@ -379,6 +380,9 @@ def overtime_for(config: Config, plan: list[Fault]) -> int:
     # must succeed from 5.5 s into the shortest tail, so this leaves them 1.5 s after the redial.
     if config.hosts and "forget" in kinds:
         seconds += 12
+    # Other nodes wait before they redial if either end has recently been short of CPU time.
+    elif "forget" in kinds and kinds & {"pause", "slow"}:
+        seconds += KEEPALIVE_WAIT
 
     # A faulty member can raise the others' incarnations and version clocks by one leap per
     # `LEAP_INTERVAL`. A node that restarts has to catch up at that same pace, and until it has, the
