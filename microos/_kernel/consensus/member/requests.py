@@ -43,7 +43,7 @@ from microos.raft.replication import APPEND_BYTES_MAX
 from microos.settings import RaftSettings
 
 FORWARD_PATIENCE_MAX = 3
-"""The number of election timeouts after which even the largest forwarded commands are repeated."""
+"""The most election timeouts that pass before forwarded commands are repeated."""
 
 CommandKey = tuple[int, int]
 """A command's session and sequence number."""
@@ -58,6 +58,7 @@ class PendingCommands:
     """
 
     __slots__ = (
+        "attempts",
         "deadline",
         "done",
         "has_local_caller",
@@ -85,6 +86,8 @@ class PendingCommands:
         self.done = done
         self.has_local_caller = has_local_caller
         self.is_sent = False
+        self.attempts = 0
+        """How many times the commands have been sent to the current leader."""
         self.is_overloaded = False
         """Whether the last proposal was dropped because of a backlog of uncommitted entries."""
         self.retry_at = -inf
@@ -289,21 +292,27 @@ class RaftRequests:
                 pending.is_overloaded = outcome.reason == "uncommitted"
             return
 
-        if isinstance(outcome, ProposalAppended):
-            # Only a change of leader can lose these entries, and `retry_now` follows that.
-            # Repeating them would add to the backlog that is delaying them.
-            retry_at = inf
-        else:
-            # Forwarded commands may be lost silently, so repeat them unless they are applied soon.
-            # Large ones get longer, because they are more likely to be slow than lost.
-            patience = min(1 + sum(map(len, commands)) // APPEND_BYTES_MAX, FORWARD_PATIENCE_MAX)
-            retry_at = now + patience * self._raft.election_timeout
+        size = sum(map(len, commands))
         for pending in due:
-            pending.retry_at = retry_at
+            if isinstance(outcome, ProposalAppended):
+                # Only a change of leader can lose these entries, and `retry_now` follows that.
+                # Repeating them would add to the backlog that is delaying them.
+                pending.retry_at = inf
+            else:
+                pending.retry_at = now + self._forward_timeout(size, pending.attempts)
+            pending.attempts += 1
             if not pending.is_sent:
                 pending.sent_at = now
             pending.is_sent = True  # From now on, a timeout leaves the outcome uncertain.
             pending.is_overloaded = False
+
+    def _forward_timeout(self, size: int, earlier_attempts: int) -> float:
+        """Return the seconds after which `size` bytes of forwarded commands are presumed lost."""
+        # Commands that are large, or that repeating hasn't helped, are more likely slow than lost.
+        # The leader appends every repetition, so at a fixed rate they could keep a backlog growing
+        # long after its cause has gone.
+        patience = max(1 + size // APPEND_BYTES_MAX, earlier_attempts)
+        return min(patience, FORWARD_PATIENCE_MAX) * self._raft.election_timeout
 
     def _admit(self) -> None:
         """Admit queued commands, oldest first, for as long as there is room."""
@@ -452,6 +461,7 @@ class RaftRequests:
         """Resend all requests in the next turn, because there is a new leader."""
         for pending in self._admitted:
             pending.retry_at = -inf
+            pending.attempts = 0
         for read in self.reads.values():
             if read.index is None:
                 read.retry_at = -inf

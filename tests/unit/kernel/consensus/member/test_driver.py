@@ -8,6 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 import trio
 
+import microos
 from microos._base.encoding.codec import encode
 from microos._base.types import NodeId
 from microos._kernel.consensus.member.driver import RaftDriver
@@ -16,6 +17,7 @@ from microos._kernel.consensus.member.requests import PendingCommands, RaftReque
 from microos.errors import NoQuorumError
 from microos.raft.entry import LogCommand
 from microos.raft.messages import AppendRequest, Message
+from microos.settings._settings import tune
 from microos.testing._sim.simulation import SECOND
 from tests.support.simulator.disk_faults import set_disk_fault
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -127,6 +129,49 @@ def test_a_pending_command_is_resent_as_soon_as_there_is_a_new_leader() -> None:
     requests.propose(0.2)
 
     assert raft.propose.call_count == 2
+
+
+def test_a_forwarded_command_is_resent_ever_more_slowly_until_there_is_a_new_leader() -> None:
+    raft = MagicMock(election_timeout=1.0)
+    other = MagicMock()
+    requests = RaftRequests(other, other, raft, other, other, other, other)
+    requests.add(PendingCommands([LogCommand(1, 1, 1, 0, b"")], inf, other))
+
+    for now in range(15):
+        if now == 12:
+            requests.retry_now()
+        requests.propose(now)
+
+    assert [call.args[1] for call in raft.propose.call_args_list] == [0, 1, 2, 4, 7, 10, 12, 13, 14]
+
+
+@pytest.mark.sim
+@pytest.mark.slow
+@pytest.mark.seeds(1)
+def test_repeated_commands_do_not_keep_a_slow_leader_from_catching_up(seed: int) -> None:
+    async def write(node: microos.Node, name: str) -> None:
+        await node.config.set(name, 1, timeout=600.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        leader = cluster[cluster.leader()]
+        followers = [cluster[number] for number in range(5) if number != cluster.leader()]
+        for number in range(5):
+            await write(cluster[number], "session")
+            cluster.disk(number, sync=0.05)  # With these settings, 20 commands per second.
+
+        async with trio.open_nursery() as nursery:
+            for number in range(140):
+                nursery.start_soon(write, leader, f"burst{number}")
+            for _ in range(40):
+                for follower in followers:
+                    nursery.start_soon(write, follower, "steady")
+                await cluster.sleep(1.5)
+
+            await leader.config.set("last", 1, timeout=1.0)
+
+    settings = tune(microos.Settings.lan(), raft={"append_entries_max": 1, "inflight_max": 1})
+    run_cluster(scenario, 5, seed=seed, settings=settings)
 
 
 def test_an_overtaken_command_is_resent_but_not_one_that_stands_in_line() -> None:
