@@ -42,6 +42,7 @@ from microos._kernel.consensus.disk.snapshot_transfer import ReceivedSnapshot
 from microos._kernel.consensus.disk.storage import RaftStorage
 from microos._kernel.consensus.member.inbox import RaftInbox
 from microos._kernel.consensus.member.requests import RaftRequests
+from microos._kernel.consensus.member.uncommitted import UncommittedCommands
 from microos._kernel.execution.scheduler import Waiter
 from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.wire import Channel
@@ -114,11 +115,15 @@ class RaftDriver:
         self._clock = clock
         self.raft = raft
         self.storage = storage
-        self.inbox = RaftInbox(clock, raft, state_machines, storage, self._schedule_turn)
+        uncommitted = UncommittedCommands(raft)
+        self.inbox = RaftInbox(
+            clock, raft, uncommitted, state_machines, storage, self._schedule_turn
+        )
         self.requests = RaftRequests(
             clock,
             settings,
             raft,
+            uncommitted,
             state_machines,
             storage,
             self._schedule_turn,

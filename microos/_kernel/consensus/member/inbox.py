@@ -10,6 +10,7 @@ from microos._base import limits
 from microos._base.timing.clock import Clock
 from microos._base.types import NodeId
 from microos._kernel.consensus.disk.storage import RaftStorage
+from microos._kernel.consensus.member.uncommitted import UncommittedCommands
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import RemoteProtocolError
 from microos.raft.composite import CompositeStateMachine
@@ -35,6 +36,7 @@ class RaftInbox:
 
     _clock: Clock
     _raft: Raft
+    _uncommitted: UncommittedCommands
     _state_machines: CompositeStateMachine
     _storage: RaftStorage
     _schedule_turn: Callable[[], None]
@@ -101,6 +103,11 @@ class RaftInbox:
         """Hand all queued events to the core."""
         for _ in range(len(self._queue)):
             item, sender = self._queue.popleft()
+            if isinstance(item, ProposeRequest):
+                commands = self._uncommitted.drop_repetitions(item.data)
+                if not commands:
+                    continue
+                item = ProposeRequest(item.term, tuple(commands))
             self._raft.receive(item, sender, now)
 
     def last_contact(self, node_id: NodeId) -> float | None:

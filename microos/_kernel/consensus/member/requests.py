@@ -23,6 +23,7 @@ from microos._base.ordered_set import OrderedSet
 from microos._base.timing.clock import Clock
 from microos._base.types import Index, NodeId, SessionId, Term
 from microos._kernel.consensus.disk.storage import RaftStorage
+from microos._kernel.consensus.member.uncommitted import UncommittedCommands
 from microos._kernel.consensus.sessions.batch import BatchOutcome, CommandBatch
 from microos._kernel.execution.scheduler import Waiter
 from microos._kernel.observability.statistics import QueueStatistics
@@ -43,7 +44,7 @@ from microos.raft.replication import APPEND_BYTES_MAX
 from microos.settings import RaftSettings
 
 FORWARD_PATIENCE_MAX = 3
-"""The most election timeouts that pass before forwarded commands are repeated."""
+"""The number of election timeouts after which even the largest forwarded commands are repeated."""
 
 CommandKey = tuple[int, int]
 """A command's session and sequence number."""
@@ -58,7 +59,6 @@ class PendingCommands:
     """
 
     __slots__ = (
-        "attempts",
         "deadline",
         "done",
         "has_local_caller",
@@ -86,8 +86,6 @@ class PendingCommands:
         self.done = done
         self.has_local_caller = has_local_caller
         self.is_sent = False
-        self.attempts = 0
-        """How many times the commands have been sent to the current leader."""
         self.is_overloaded = False
         """Whether the last proposal was dropped because of a backlog of uncommitted entries."""
         self.retry_at = -inf
@@ -116,6 +114,7 @@ class RaftRequests:
     _clock: Clock
     _settings: RaftSettings
     _raft: Raft
+    _uncommitted: UncommittedCommands
     _state_machines: CompositeStateMachine
     _storage: RaftStorage
     _schedule_turn: Callable[[], None]
@@ -282,7 +281,9 @@ class RaftRequests:
         commands: list[bytes] = []
         for pending in due:
             commands += pending.unapplied.values()
-        outcome = self._raft.propose(commands, now)
+        # A client that has given up on another member may repeat what this leader already has.
+        new_commands = self._uncommitted.drop_repetitions(commands)
+        outcome = self._raft.propose(new_commands, now) if new_commands else None
 
         if isinstance(outcome, ProposalDropped):
             # Nothing has left this node, so it is cheap to try again soon.
@@ -292,27 +293,20 @@ class RaftRequests:
                 pending.is_overloaded = outcome.reason == "uncommitted"
             return
 
-        size = sum(map(len, commands))
+        if outcome is None or isinstance(outcome, ProposalAppended):
+            # Only a change of leader can lose these entries, and `retry_now` follows that.
+            retry_at = inf
+        else:
+            # Forwarded commands may be lost silently, so repeat them unless they are applied soon.
+            # Large ones get longer, because they are more likely to be slow than lost.
+            patience = min(1 + sum(map(len, commands)) // APPEND_BYTES_MAX, FORWARD_PATIENCE_MAX)
+            retry_at = now + patience * self._raft.election_timeout
         for pending in due:
-            if isinstance(outcome, ProposalAppended):
-                # Only a change of leader can lose these entries, and `retry_now` follows that.
-                # Repeating them would add to the backlog that is delaying them.
-                pending.retry_at = inf
-            else:
-                pending.retry_at = now + self._forward_timeout(size, pending.attempts)
-            pending.attempts += 1
+            pending.retry_at = retry_at
             if not pending.is_sent:
                 pending.sent_at = now
             pending.is_sent = True  # From now on, a timeout leaves the outcome uncertain.
             pending.is_overloaded = False
-
-    def _forward_timeout(self, size: int, earlier_attempts: int) -> float:
-        """Return the seconds after which `size` bytes of forwarded commands are presumed lost."""
-        # Commands that are large, or that repeating hasn't helped, are more likely slow than lost.
-        # The leader appends every repetition, so at a fixed rate they could keep a backlog growing
-        # long after its cause has gone.
-        patience = max(1 + size // APPEND_BYTES_MAX, earlier_attempts)
-        return min(patience, FORWARD_PATIENCE_MAX) * self._raft.election_timeout
 
     def _admit(self) -> None:
         """Admit queued commands, oldest first, for as long as there is room."""
@@ -389,9 +383,9 @@ class RaftRequests:
     def _postpone_retries(self, sent_after: float) -> None:
         """Don't repeat the forwarded commands that stand in line behind one that has committed.
 
-        The leader would append each repetition too, so a backlog of one second would double the
-        load. A command that was sent earlier was probably lost, so its retry isn't postponed. Nor
-        is one at `-inf`, which has yet to be sent to this leader.
+        The leader would drop them (`uncommitted.py`), but a backlog of one second would still
+        double the traffic to it. A command that was sent earlier was probably lost, so its retry
+        isn't postponed. Nor is one at `-inf`, which has yet to be sent to this leader.
         """
         retry_at = self._clock.now() + self._raft.election_timeout
         for pending in self._admitted:
@@ -461,7 +455,6 @@ class RaftRequests:
         """Resend all requests in the next turn, because there is a new leader."""
         for pending in self._admitted:
             pending.retry_at = -inf
-            pending.attempts = 0
         for read in self.reads.values():
             if read.index is None:
                 read.retry_at = -inf

@@ -25,7 +25,7 @@ from microos._base.timing.duration import DerivedTimeouts
 from microos._kernel.consensus.client.group import FRESHNESS_INTERVAL
 from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE
 from microos._node.node import Node
-from microos.errors import MicroosError
+from microos.errors import MicroosError, NoQuorumError, UncertainError
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import SECOND, Simulation
 
@@ -37,6 +37,8 @@ INTERVAL = 0.4
 STALE_AFTER = CONFIRMATION_AGE + FRESHNESS_INTERVAL + DerivedTimeouts().failover
 INCR_TIMEOUT = 3.0
 COMMIT_TIMEOUT = 6.0
+FAILOVER = 5.0
+"""Seconds within which a client fails over if the cluster isn't slow (`docs/guarantees.md`)."""
 DRIFT = 1.05
 """The largest ratio of simulated time to the time on a node's clock."""
 
@@ -134,7 +136,8 @@ class LinkUsers:
             except MicroosError as error:
                 # Lost packets can make the last responses slow. The client then waits up to four
                 # times as long before it fails over, which is longer than the link stays broken.
-                if kernel.members.patience.factor == 1.0:
+                is_postponed = FAILOVER * kernel.members.patience.factor > COMMIT_TIMEOUT
+                if not (is_postponed and isinstance(error, NoQuorumError | UncertainError)):
                     self._fail("link.commit", error)
             else:
                 self._checker.changed(version)

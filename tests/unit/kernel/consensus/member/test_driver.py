@@ -14,11 +14,14 @@ from microos._base.types import NodeId
 from microos._kernel.consensus.member.driver import RaftDriver
 from microos._kernel.consensus.member.group import MemberGroup
 from microos._kernel.consensus.member.requests import PendingCommands, RaftRequests
+from microos._kernel.consensus.member.uncommitted import UncommittedCommands
 from microos.errors import NoQuorumError
+from microos.raft.election import ElectionRole
 from microos.raft.entry import LogCommand
 from microos.raft.messages import AppendRequest, Message
 from microos.settings._settings import tune
 from microos.testing._sim.simulation import SECOND
+from tests.support.scenarios.clients import following
 from tests.support.simulator.disk_faults import set_disk_fault
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -119,7 +122,9 @@ def test_a_turn_reads_its_messages_before_it_checks_the_timers() -> None:
 def test_a_pending_command_is_resent_as_soon_as_there_is_a_new_leader() -> None:
     raft = MagicMock(election_timeout=1.0)
     other = MagicMock()
-    requests = RaftRequests(other, other, raft, other, other, other, other)
+    requests = RaftRequests(
+        other, other, raft, UncommittedCommands(raft), other, other, other, other
+    )
     requests.add(PendingCommands([LogCommand(1, 1, 1, 0, b"")], inf, other))
     requests.propose(0.0)
     requests.propose(0.1)
@@ -131,54 +136,70 @@ def test_a_pending_command_is_resent_as_soon_as_there_is_a_new_leader() -> None:
     assert raft.propose.call_count == 2
 
 
-def test_a_forwarded_command_is_resent_ever_more_slowly_until_there_is_a_new_leader() -> None:
-    raft = MagicMock(election_timeout=1.0)
-    other = MagicMock()
-    requests = RaftRequests(other, other, raft, other, other, other, other)
-    requests.add(PendingCommands([LogCommand(1, 1, 1, 0, b"")], inf, other))
-
-    for now in range(15):
-        if now == 12:
-            requests.retry_now()
-        requests.propose(now)
-
-    assert [call.args[1] for call in raft.propose.call_args_list] == [0, 1, 2, 4, 7, 10, 12, 13, 14]
-
-
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.seeds(1)
-def test_repeated_commands_do_not_keep_a_slow_leader_from_catching_up(seed: int) -> None:
+@pytest.mark.parametrize("writers", ["followers", "clients"])
+def test_repeated_commands_do_not_keep_a_slow_leader_from_catching_up(
+    writers: str, seed: int
+) -> None:
     async def write(node: microos.Node, name: str) -> None:
         await node.config.set(name, 1, timeout=600.0)
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        leader = cluster[cluster.leader()]
-        followers = [cluster[number] for number in range(5) if number != cluster.leader()]
-        for number in range(5):
+        for number in range(3, 7):
+            await following(cluster, number)
+        leader = cluster.leader()
+        numbers = (
+            [*range(3, 7)] if writers == "clients" else [(leader + 1) % 3, (leader + 2) % 3] * 2
+        )
+        for number in range(7):
             await write(cluster[number], "session")
+        for number in range(3):
             cluster.disk(number, sync=0.05)  # With these settings, 20 commands per second.
 
         async with trio.open_nursery() as nursery:
-            for number in range(140):
-                nursery.start_soon(write, leader, f"burst{number}")
-            for _ in range(40):
-                for follower in followers:
-                    nursery.start_soon(write, follower, "steady")
+            for count in range(300):
+                nursery.start_soon(write, cluster[leader], f"burst{count}")
+            for _ in range(30):
+                for number in numbers:
+                    nursery.start_soon(write, cluster[number], "steady")
                 await cluster.sleep(1.5)
 
-            await leader.config.set("last", 1, timeout=1.0)
+            await cluster[leader].config.set("last", 1, timeout=1.0)
 
     settings = tune(microos.Settings.lan(), raft={"append_entries_max": 1, "inflight_max": 1})
-    run_cluster(scenario, 5, seed=seed, settings=settings)
+    run_cluster(scenario, 7, seed=seed, first=3, settings=settings)
+
+
+def test_only_a_leaders_own_uncommitted_entries_make_a_command_a_repetition() -> None:
+    log = [(1, b"inherited"), (2, b"committed"), (2, b"waiting")]
+    raft = MagicMock(role=ElectionRole.LEADER, term=2, commit=0)
+    raft.log.last_index = 3
+    raft.log.slice = lambda low, high: [
+        MagicMock(index=index, term=term, data=data)
+        for index, (term, data) in enumerate(log[low - 1 : high], low)
+    ]
+    drop = UncommittedCommands(raft).drop_repetitions
+    commands = [b"inherited", b"committed", b"waiting", b"new"]
+
+    assert drop(commands) == [b"inherited", b"new"]
+    raft.commit = 2
+    assert drop(commands) == [b"inherited", b"committed", b"new"]
+    raft.role = ElectionRole.FOLLOWER
+    assert drop(commands) == commands
+    raft.role, raft.term, log[2] = ElectionRole.LEADER, 4, (3, b"another leader's")
+    assert drop(commands) == commands
 
 
 def test_an_overtaken_command_is_resent_but_not_one_that_stands_in_line() -> None:
     raft = MagicMock(election_timeout=1.0)
     clock = MagicMock()
     other = MagicMock()
-    requests = RaftRequests(clock, other, raft, other, other, other, other)
+    requests = RaftRequests(
+        clock, other, raft, UncommittedCommands(raft), other, other, other, other
+    )
     overtaken, committed, in_line = (LogCommand(1, 1, number, 0, b"") for number in (1, 2, 3))
     for now, command in [(0.0, overtaken), (0.1, committed), (0.2, in_line)]:
         requests.add(PendingCommands([command], inf, other))

@@ -1,0 +1,56 @@
+"""Keeps the leader from appending a command that is already waiting in its log.
+
+Members and clients can't tell a slow command from a lost one, so they repeat it. Sessions make the
+copies harmless, but each of them takes as long to commit as the original. If the leader appended
+them all, a backlog would cause enough copies to keep it growing, long after its cause had gone.
+
+Equal bytes mean the same command, because each has a sequence number or a nonce. Whoever has
+repeated it gets the result when the original is applied.
+
+Threads: node only.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+from microos._base.types import Index
+from microos.raft.core import Raft
+from microos.raft.election import ElectionRole
+from microos.raft.entry import RaftEntry
+
+
+class UncommittedCommands:
+    """The commands that this node has appended in its term as the leader, but not yet committed."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._entries: deque[RaftEntry] = deque()
+        """Their entries as of the last call, oldest first."""
+        self._commands: set[bytes] = set()
+
+    def drop_repetitions(self, commands: Sequence[bytes]) -> Sequence[bytes]:
+        """Return those of the commands that aren't among the uncommitted ones."""
+        self._forget_ended()
+        if self._raft.role is not ElectionRole.LEADER:
+            return commands
+        self._note_appended()
+        if not self._commands or self._commands.isdisjoint(commands):
+            return commands
+        return [command for command in commands if command not in self._commands]
+
+    def _forget_ended(self) -> None:
+        """Forget the entries that have committed, or that another leader may have replaced."""
+        raft, entries = self._raft, self._entries
+        while entries and (entries[0].index <= raft.commit or entries[0].term != raft.term):
+            self._commands.discard(entries.popleft().data)
+
+    def _note_appended(self) -> None:
+        raft, entries = self._raft, self._entries
+        known = entries[-1].index if entries else raft.commit
+        for entry in raft.log.slice(Index(known + 1), raft.log.last_index):
+            # An inherited entry may have been applied elsewhere before the repetition was sent.
+            if entry.term == raft.term:
+                entries.append(entry)
+                self._commands.add(entry.data)
