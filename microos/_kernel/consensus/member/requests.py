@@ -281,7 +281,8 @@ class RaftRequests:
         commands: list[bytes] = []
         for pending in due:
             commands += pending.unapplied.values()
-        # A client that has given up on another member may repeat what this leader already has.
+        # A client that has given up on another member may repeat what this leader already has. The
+        # outcome is None if all of the commands are in our log.
         new_commands = self._uncommitted.drop_repetitions(commands)
         outcome = self._raft.propose(new_commands, now) if new_commands else None
 

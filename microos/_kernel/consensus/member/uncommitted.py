@@ -4,8 +4,9 @@ Members and clients can't tell a slow command from a lost one, so they repeat it
 copies harmless, but each of them takes as long to commit as the original. If the leader appended
 them all, a backlog would cause enough copies to keep it growing, long after its cause had gone.
 
-Equal bytes mean the same command, because each has a sequence number or a nonce. Whoever has
-repeated it gets the result when the original is applied.
+Equal bytes mean the same command, because whatever can be repeated has a sequence number or a
+nonce. Whoever has repeated it gets the result when the original is applied. A copy that arrives
+after the original has committed, or after a change of leader, is still appended.
 
 Threads: node only.
 """

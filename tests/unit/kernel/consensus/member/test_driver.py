@@ -193,6 +193,28 @@ def test_only_a_leaders_own_uncommitted_entries_make_a_command_a_repetition() ->
     assert drop(commands) == commands
 
 
+def test_a_repeated_command_waits_for_its_original_until_the_leader_changes() -> None:
+    command = LogCommand(1, 1, 1, 0, b"")
+    raft = MagicMock(role=ElectionRole.LEADER, term=2, commit=0, election_timeout=1.0)
+    raft.log.slice.return_value = [MagicMock(index=1, term=2, data=encode(command))]
+    clock, done, other = MagicMock(), MagicMock(), MagicMock()
+    requests = RaftRequests(clock, other, raft, UncommittedCommands(raft), *[other] * 4)
+    requests.add(PendingCommands([command], inf, done))
+
+    requests.propose(0.0)
+    raft.propose.assert_not_called()
+
+    raft.role = ElectionRole.FOLLOWER
+    requests.retry_now()
+    requests.propose(0.1)
+    raft.propose.assert_called_once_with([encode(command)], 0.1)
+
+    clock.now.return_value = 0.2
+    requests.record_result((command.session, command.sequence), b"result")
+    requests.complete_commands()
+    done.assert_called_once_with([b"result"])
+
+
 def test_an_overtaken_command_is_resent_but_not_one_that_stands_in_line() -> None:
     raft = MagicMock(election_timeout=1.0)
     clock = MagicMock()
