@@ -43,15 +43,17 @@ class UncommittedCommands:
 
     def _forget_ended(self) -> None:
         """Forget the entries that have committed, or that another leader may have replaced."""
-        raft, entries = self._raft, self._entries
-        while entries and (entries[0].index <= raft.commit or entries[0].term != raft.term):
-            self._commands.discard(entries.popleft().data)
+        while self._entries:
+            oldest = self._entries[0]
+            if oldest.index > self._raft.commit and oldest.term == self._raft.term:
+                return
+            self._entries.popleft()
+            self._commands.discard(oldest.data)
 
     def _note_appended(self) -> None:
-        raft, entries = self._raft, self._entries
-        known = entries[-1].index if entries else raft.commit
-        for entry in raft.log.slice(Index(known + 1), raft.log.last_index):
+        known = self._entries[-1].index if self._entries else self._raft.commit
+        for entry in self._raft.log.slice(Index(known + 1), self._raft.log.last_index):
             # An inherited entry may have been applied elsewhere before the repetition was sent.
-            if entry.term == raft.term:
-                entries.append(entry)
+            if entry.term == self._raft.term:
+                self._entries.append(entry)
                 self._commands.add(entry.data)

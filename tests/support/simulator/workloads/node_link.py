@@ -129,10 +129,12 @@ class LinkUsers:
                 self._checker.counted(key, await bucket.incr(key, timeout=timeout))
 
     async def _change(self) -> None:
-        kernel, config = self._node._kernel, self._node.config
+        kernel = self._node._kernel
         while kernel.settings.client and await self._continues():
             try:
-                version = await config.set("link", self._process.sim.now, timeout=COMMIT_TIMEOUT)
+                version = await self._node.config.set(
+                    "link", self._process.sim.now, timeout=COMMIT_TIMEOUT
+                )
             except MicroosError as error:
                 # Lost packets can make the last responses slow. The client then waits up to four
                 # times as long before it fails over, which is longer than the link stays broken.
