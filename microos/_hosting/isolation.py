@@ -3,7 +3,8 @@
 A developer's shell exports MICROOS_DATA_DIR, and the project has a `microos.toml`, so a test that
 starts the application would join the development server, or production. In a process that is
 running tests, a setting that leads to a cluster is therefore ignored if its value was inherited.
-Whatever the test sets up itself still applies: arguments, variables, files and subprocesses.
+Whatever the test sets up itself still applies: arguments, variables, files and subprocesses. A node
+that is left without a data directory accepts tasks and other durable work all the same.
 
 The environment is left as it is, and so are the servers that a test starts as subprocesses.
 """
@@ -57,8 +58,8 @@ def _reset(settings: Settings, ignored: set[str]) -> Settings:
     """Return the settings with the ignored ones at their defaults, and their dependents relaxed."""
     defaults = Settings()
     changes: dict[str, Any] = {name: getattr(defaults, name) for name in sorted(ignored)}
-    if "data_dir" in ignored:
-        changes["kv"] = {"require_data_dir": False}  # The application may use durable buckets.
+    if "data_dir" in ignored or settings.data_dir is None:
+        changes["kv"] = {"require_data_dir": False}  # Nothing that a test stores has to outlive it.
     if "seeds" in ignored:
         changes["raft"] = {"observer": False}  # An observer can't create a cluster of its own.
     return settings.replace(**changes)

@@ -10,7 +10,18 @@ from microos._base.python.arguments import require_seconds
 from microos._base.security.access import AuditContext
 from microos._kernel.consensus.retention import RetentionTimer
 from microos._kernel.kernel import Kernel
-from microos.auth._messages import AuthCommand, AuthCommandApplied, ExpireCredentials, LoginGranted
+from microos.auth._messages import (
+    AddRule,
+    AuthCommand,
+    AuthCommandApplied,
+    CreateAccount,
+    DeleteAccount,
+    ExpireCredentials,
+    LoginGranted,
+    RemoveRule,
+    SetPolicyMode,
+    UpdateAccount,
+)
 from microos.auth._state_machine import ACCESS_TOKEN_TTL_MAX, AuthStateMachine
 from microos.errors import MicroosError
 
@@ -58,6 +69,12 @@ class AuthLog:
     ) -> AuthCommandApplied | LoginGranted:
         """Commit a command and return its result, or raise the state machine's error."""
         require_seconds("timeout", timeout)
+        # Logins, signing keys and audit records are the platform's own, and a cluster without data
+        # directories needs them for the users of an external identity provider.
+        if isinstance(command, CreateAccount | UpdateAccount | DeleteAccount):
+            timeout = await self._kernel.log.require_data_dirs("the account", timeout)
+        elif isinstance(command, AddRule | RemoveRule | SetPolicyMode):
+            timeout = await self._kernel.log.require_data_dirs("the access policy", timeout)
         return await self._kernel.log.execute(AuthStateMachine, command, timeout=timeout)
 
     def staleness(self) -> str:

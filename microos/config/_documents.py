@@ -6,7 +6,7 @@ secrets from being replaced by plaintext. `_state_machine.py` applies the change
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -166,8 +166,12 @@ class ClusterDocuments:
             require_seconds("timeout", timeout)
         command = self.build_command(path, data, namespace, if_version, reason, secret)
 
-        def commit(time_left: float) -> Awaitable[DocumentWritten]:
-            return self._kernel.log.execute(ConfigStateMachine, command, timeout=time_left)
+        async def commit(time_left: float) -> DocumentWritten:
+            log = self._kernel.log
+            # Without its built-in documents, a cluster couldn't route calls or serve a database.
+            if namespace != BUILT_IN:
+                time_left = await log.require_data_dirs(f"config {path!r}", time_left)
+            return await log.execute(ConfigStateMachine, command, timeout=time_left)
 
         with (
             self._kernel.telemetry.recorder.span("config", f"change {command.name}"),

@@ -76,8 +76,10 @@ class KvSettings(Section, frozen=True, kw_only=True):
     """
 
     require_data_dir: bool = True
-    """Whether durable buckets reject writes unless the voters have data directories. Disable this
-    only in tests, as `microos.testing` does.
+    """Whether durable buckets, tasks, durable events, config and accounts reject writes unless a
+    majority of the voters have data directories. Disable this only if you can afford to lose them
+    all whenever the voters stop. On the voters, it covers every node's writes, and elsewhere only
+    that node's own. It is disabled in tests.
     """
 
     compare_interval: PresetOnly[Seconds] = 5.0

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
@@ -22,6 +22,7 @@ from microos._base.types import BootId, NodeId
 from microos._kernel.calls.data_path import DataPath
 from microos._kernel.consensus.client.group import ClientGroup
 from microos._kernel.consensus.current_group import CurrentGroup
+from microos._kernel.consensus.data_dirs import VoterDisks, count_voter_disks
 from microos._kernel.consensus.sessions.driver import SessionManager
 from microos._kernel.consensus.sessions.session import TIMELINE_REPLACED, NodeSession, SessionKind
 from microos._kernel.consensus.state_machines import StateMachineRegistry
@@ -45,13 +46,8 @@ R = TypeVar("R")
 GIVE_BACK_RETRY_DELAY = 0.5
 """Seconds between attempts to release a lost lease."""
 
-
-class _VolatileMajority(NamedTuple):
-    """A result of `ReplicatedLog.volatile_majority`, and the objects that it was computed from."""
-
-    members: object
-    configuration: Configuration | None
-    names: list[str]
+DATA_DIR_POLL_INTERVAL = 0.05
+"""Seconds between checks of whether members with a data directory have become voters."""
 
 
 class ReplicatedLog:
@@ -87,8 +83,8 @@ class ReplicatedLog:
             "microos_commit_duration_seconds",
             "Time to commit a config, lock or ring change to the Raft log.",
         )
-        self._volatile = _VolatileMajority(members=None, configuration=None, names=[])
-        """The cache of `volatile_majority`. Other threads read it, so it is replaced as a whole."""
+        self._voter_disks = count_voter_disks((), _NO_MEMBERS)
+        """The cache of `_count_voter_disks`. Any thread may replace it, but only as a whole."""
         self.is_closed = False
         """Whether the node has stopped, after which all requests fail."""
 
@@ -447,35 +443,51 @@ class ReplicatedLog:
             node_id in views and views[node_id].durable for node_id in self.configuration.members()
         )
 
-    def volatile_majority(self) -> list[str]:
-        """Return the names of the diskless voters if every quorum includes at least one of them.
+    def accepts_durable_writes(self) -> bool:
+        """Return whether `require_data_dirs` would return immediately. Threads: any."""
+        return not self._local.settings.kv.require_data_dir or self._count_voter_disks().are_enough
 
-        With such a configuration, a committed entry can be lost if all nodes stop. The list is
-        empty if the voters with disks can form a quorum on their own.
+    @in_caller
+    async def require_data_dirs(self, what: str, timeout: float) -> float:
+        """Check that a commit would be on a disk (`data_dirs.py`), and return the time left.
+
+        Call this before you submit what an application expects to survive a restart. The platform's
+        own commands don't, because a cluster without data directories must still be able to run.
+
+        Args:
+            what: Names the data in error messages, as in "the task".
+
+        Raises:
+            RejectedError: If too few voters have a data directory, and no other member has one.
+            UnavailableError: If the members that have one don't become voters in time.
         """
-        members = self._members.all()
-        configuration = self.configuration
-        cached = self._volatile
-        if cached.members is members and cached.configuration is configuration:
-            return cached.names
-        health = self._members.adverts.group()
-        names = names_of(members)
-        diskless = [
-            names.get(node_id, node_id)
-            for node_id in configuration.voters
-            if node_id in health and health[node_id].durable is False
-        ]
-        is_in_every_quorum = 2 * len(diskless) >= len(configuration.voters)
-        if not is_in_every_quorum:
-            diskless = []
-        self._volatile = _VolatileMajority(members, configuration, diskless)
-        return diskless
+        if self.accepts_durable_writes():
+            return timeout
+        deadline = self._clock.now() + timeout
+        await in_node(self._wait_for_data_dirs(what, deadline))
+        return max(0.0, deadline - self._clock.now())
 
-    def has_durable_majority(self) -> bool:
-        """Return whether `volatile_majority` is known to be empty. Threads: any."""
-        members, configuration, diskless = self._volatile
-        is_current = members is self._members.all() and configuration is self.configuration
-        return is_current and not diskless
+    async def _wait_for_data_dirs(self, what: str, deadline: float) -> None:
+        while True:
+            await self.wait_joined(deadline)
+            disks = self._count_voter_disks()
+            if disks.are_enough:
+                return
+            # Members with a data directory replace the other voters within seconds, and gossip soon
+            # tells us about a voter that we don't know yet. Both are worth waiting for.
+            is_promotion_due = self._members.any_has_data_dir()
+            is_final = bool(disks.missing) and not is_promotion_due
+            if is_final or self._clock.now() + DATA_DIR_POLL_INTERVAL >= deadline:
+                raise disks.error(what, is_promotion_due=is_promotion_due)
+            await self._clock.sleep(DATA_DIR_POLL_INTERVAL)
+
+    def _count_voter_disks(self) -> VoterDisks:
+        """Threads: any."""
+        disks = self._voter_disks
+        members, configuration = self._members.all(), self.configuration
+        if disks.members is not members or disks.configuration is not configuration:
+            disks = self._voter_disks = count_voter_disks(members, configuration)
+        return disks
 
     def staying_voters_have_quorum(self) -> bool:
         """Return whether a quorum would remain after all stopping members have exited."""

@@ -57,11 +57,7 @@ class MemberDirectory:
         self.address_book = gossip.address_book
         self.health = HealthAnnouncer(gossip, self._clock)
         """Announces this node's health."""
-        self.adverts = RingMembership(
-            local.settings.ring,
-            gossip,
-            durable=local.settings.data_dir is not None,
-        )
+        self.adverts = RingMembership(local.settings, gossip)
         """What each member, including this node, announces about its ring and Raft roles."""
         self.patience = Patience(self._clock, local.settings.raft.election_timeout_max)
         self.former = local.remembered.members if local.remembered is not None else ()

@@ -27,7 +27,7 @@ from microos.raft.health import MemberHealth
 from microos.raft.quorum import majority
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.reports import RingMemberTable, RingMemberView
-from microos.settings import RingSettings
+from microos.settings import Settings
 
 STATE_RING = 2
 """The gossip user state that holds a `RingAdvert`."""
@@ -80,6 +80,8 @@ class RingAdvert(msgspec.Struct, frozen=True, array_like=True):
     """Whether a stopping node won't return. Unlike `departure`, this is known while it drains."""
     is_low_on_space: bool = False
     """Whether the node's disk is nearly full."""
+    waives_data_dir: bool = False
+    """Whether the node has turned `kv.require_data_dir` off."""
 
     @property
     def awaits_ring(self) -> bool:
@@ -94,7 +96,7 @@ NO_ADVERT = RingAdvert(participate=False)
 
 
 def advert_of(member: GossipMember) -> RingAdvert:
-    """Return a member's `RingAdvert`, or `NO_ADVERT` if it has no valid one."""
+    """Return a member's `RingAdvert`, or `NO_ADVERT` if it has no valid one. Threads: any."""
     for kind, body in member.states:
         if kind == STATE_RING:
             try:
@@ -110,19 +112,16 @@ def may_hold_log(member: GossipMember) -> bool:
 
 
 class RingMembership:
-    """Publishes this node's `RingAdvert`, and interprets the announcements of all members.
+    """Publishes this node's `RingAdvert`, and interprets the announcements of all members."""
 
-    Args:
-        durable: Whether this node has a data directory.
-    """
-
-    def __init__(self, settings: RingSettings, membership: GossipDriver, *, durable: bool) -> None:
+    def __init__(self, settings: Settings, membership: GossipDriver) -> None:
         self._own = RingAdvert(
-            settings.participate,
-            settings.weight,
-            settings.zone,
-            durable=durable,
+            settings.ring.participate,
+            settings.ring.weight,
+            settings.ring.zone,
+            durable=settings.data_dir is not None,
             cluster_version=CLUSTER_VERSION,
+            waives_data_dir=not settings.kv.require_data_dir,
         )
         self._membership = membership
         self._adverts: dict[bytes, RingAdvert] = {}

@@ -101,7 +101,8 @@ class DurableBucket(Bucket[T]):
         if location not in (None, CLUSTER) and not self._is_for_move:
             raise unmoved_error(self.name, location, expected=CLUSTER)
         if writes or not is_declared:
-            await store.require_data_dir(self.name, deadline)
+            what = f"a key in the durable bucket {self.name!r}"
+            await self._kernel.log.require_data_dirs(what, self._time_left(deadline))
         if not is_declared:
             await self._reject_keys_in_memory(deadline)
             if writes:

@@ -47,7 +47,6 @@ from microos.errors import (
     LimitError,
     MicroosError,
     NoQuorumError,
-    RejectedError,
     UnavailableError,
     UncertainError,
 )
@@ -435,43 +434,8 @@ class DurableStore:
     def is_writable(self, bucket: str) -> bool:
         """Return whether a write to a bucket needs no preparation. Threads: any."""
         log = self._kernel.log
-        if not log.is_ready or self.declared.location_of(bucket) != CLUSTER:
-            return False
-        return not self._settings.require_data_dir or log.has_durable_majority()
-
-    async def require_data_dir(self, bucket: str, deadline: float) -> None:
-        """Wait until a majority of the voters have a data directory.
-
-        Once this condition holds, every committed entry is persisted by at least one voter in any
-        future election quorum.
-
-        Raises:
-            RejectedError: If no member has a data directory.
-            UnavailableError: If the members with a data directory aren't voters by the deadline.
-        """
-        kernel = self._kernel
-        await kernel.log.wait_joined(deadline)
-        if not self._settings.require_data_dir:
-            return
-
-        while True:
-            volatile_voters = kernel.log.volatile_majority()
-            if not volatile_voters:
-                return  # The voters that have a data directory form a quorum.
-
-            # The members can waive the requirement too, so that a client with default settings
-            # works against a test cluster.
-            usage = await self.usage(deadline)
-            if not usage.requires_data_dir:
-                return
-            if not kernel.members.any_has_data_dir():
-                raise _no_data_dir_error(bucket, volatile_voters)
-
-            # The members with a data directory will be promoted to voters, so wait for that. But
-            # give up while there is still time to say why, before the next query simply times out.
-            if self._clock.now() + 2 * RETRY_DELAY >= deadline:
-                raise _not_promoted_error(bucket, volatile_voters)
-            await self._clock.sleep(RETRY_DELAY)
+        is_declared = log.is_ready and self.declared.location_of(bucket) == CLUSTER
+        return is_declared and log.accepts_durable_writes()
 
     @contextmanager
     def watching(self, bucket: str, name: bytes) -> Iterator[trio.Event]:
@@ -693,29 +657,6 @@ def unmoved_error(bucket: str, location: str, expected: str) -> UnavailableError
     return UnavailableError(
         f"bucket {bucket!r} is durable, and {problem}; {remedy}. If those keys are outdated or "
         f"lost, run `{move} {'cluster' if expected == CLUSTER else 'engine'} --discard`"
-    )
-
-
-def _no_data_dir_error(bucket: str, voters: list[str]) -> RejectedError:
-    return RejectedError(
-        f"{_describe_volatile_voters(bucket, voters)}; configure a data directory with "
-        "`Settings.load(data_dir=...)`, MICROOS_DATA_DIR or `microos-node --data-dir`; in tests, "
-        "use `microos.testing` or set `kv.require_data_dir` to false",
-        reason="no_data_dir",
-    )
-
-
-def _not_promoted_error(bucket: str, voters: list[str]) -> UnavailableError:
-    return UnavailableError(
-        f"{_describe_volatile_voters(bucket, voters)}; retry after members with a data directory "
-        "have been promoted to voters"
-    )
-
-
-def _describe_volatile_voters(bucket: str, voters: list[str]) -> str:
-    return (
-        f"bucket {bucket!r} is durable, but the following voters have no data directory "
-        f"and would lose the bucket's data on shutdown: {', '.join(voters)}"
     )
 
 
