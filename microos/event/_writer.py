@@ -178,7 +178,8 @@ class EventWriter:
                         positions += await self._broker.publish(batch, timeout)
                         duplicates = ()  # A broker doesn't deduplicate.
                     else:
-                        published = await self._publisher.publish(batch, timeout=timeout)
+                        time_left = await self._require_data_dirs(stamped[first].topic, timeout)
+                        published = await self._publisher.publish(batch, timeout=time_left)
                         positions += published.positions
                         duplicates = frozenset(published.repeated)
                 except MicroosError as error:
@@ -201,10 +202,20 @@ class EventWriter:
 
     async def append_copies(self, command: CopyEvents) -> None:
         """Append another cluster's events, and forward them to transient subscribers."""
+        if command.records:
+            await self._kernel.log.require_data_dirs("another cluster's events", TIMEOUT)
         await self._kernel.log.execute(EventStateMachine, command, timeout=TIMEOUT)
         if command.records and not self._messages.is_prepared:
             await self._learn_subscribers(TIMEOUT)
         self._notify_subscribers(list(map(decode_record, command.records)), is_republished=True)
+
+    @in_caller
+    async def _require_data_dirs(self, topic: str, timeout: float) -> float:
+        # Platform events and dead letters are the platform's own writes. Refusing a dead letter
+        # would stall its group, even if all of the application's events are safe in a broker.
+        if not is_broker_topic(topic):
+            return timeout
+        return await self._kernel.log.require_data_dirs(f"the event on {topic!r}", timeout)
 
     def _stamp(
         self, records: Sequence[EventRecord], span: bytes, is_republished: bool
