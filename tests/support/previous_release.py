@@ -11,8 +11,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-VERSION = "0.6.0"
-COMMIT = "649cc4c5c0690b446440741ac4b680b6833ac83c"
+VERSION = "0.7.0"
+COMMIT = "1431ca39f03e8658fb9704c954d3c0a61687ae56"
 
 
 def unpack(path: str, directory: Path) -> Path:

@@ -55,7 +55,7 @@ from microos._base.types import BootId
 from microos.errors import RemoteProtocolError
 
 MAGIC = b"MO"
-VERSION = 15
+VERSION = 16
 PREFACE_SIZE = 8
 TLS = b"\x16\x03"
 """The first bytes of a TLS handshake."""

@@ -55,14 +55,14 @@ RECOVERY_ADVICE = (
 )
 
 SMALL_MAX = 4 * limits.MIB
-FORMAT = 6
+FORMAT = 7
 """The version of data directories and backups. Raising it keeps earlier releases out of them."""
 
 READABLE_FORMATS = range(5, FORMAT + 1)
-"""Each release also reads the files of the previous minor release.
+"""The formats of the directories and backups that this release opens.
 
 A release that takes a directory over raises its format, but rewrites neither its log nor its state.
-So a directory of 0.6 may contain entries, snapshots and values that 0.5 wrote.
+So a directory may contain entries, snapshots and values of format 4 and of every later one.
 """
 
 _NUMBERS_AND_SUFFIXES = re.compile(r"[0-9a-f]{16}(-[0-9a-f]{16})?(\.(wal|snap|broken))?(\.new)?")
