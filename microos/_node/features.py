@@ -31,6 +31,7 @@ from microos.discovery._registry import Registry
 from microos.discovery._tracker import RegistrationTracker
 from microos.event._events import Events
 from microos.event._messages.transient import MessageBus
+from microos.event._misdirected import MisdirectedMessages
 from microos.event._parts import EventParts
 from microos.kv._buckets import Buckets
 from microos.kv._caching.loaders import LoaderWatch
@@ -218,8 +219,14 @@ def build_features(
         TaskTimer(task_store).register()
 
     # Messages and events. A delayed event waits in the task store.
+    misdirected = MisdirectedMessages(kernel, lambda: event_parts.consumer_groups.state_machine)
     messages = MessageBus(
-        kernel, catalog, eligibility, host.message_subscribers(), event_codecs(services)
+        kernel,
+        catalog,
+        eligibility,
+        host.message_subscribers(),
+        event_codecs(services),
+        on_unreceived=misdirected.check,
     )
     event_parts, events = _build_events(kernel, host, messages, task_store, eligibility, checks)
     HttpSubscriptions(kernel, registry, event_parts, router, auth_state).register()

@@ -29,7 +29,7 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
 
     Example:
         >>> mailer = microos.Service("mailer")
-        >>> @mailer.on("order.*", group="mail")
+        >>> @mailer.on("order.*", group="mail", durable=False)
         ... async def notify(order_id: str) -> None: ...
         >>> node.discovery.instances("mailer")[0].subscriptions
         (Subscription(name='mailer.notify', patterns=('order.*',), group='mail'),)

@@ -5,7 +5,7 @@
     @payments.rpc(idempotent=True, timeout=2.0)
     async def charge(order_id: str, card: str, amount_cents: int) -> Receipt: ...
 
-    @payments.on("order.cancelled", group="refunds")
+    @payments.on("order.cancelled", group="refunds", durable=True)
     async def refund(order: Order) -> None: ...
 
     @payments.check(every=5.0)
@@ -378,16 +378,17 @@ class Service:
         *patterns: str,
         group: str = "",
         timeout: float = MESSAGE_TIMEOUT,
-        durable: bool = False,
+        durable: bool | None = None,
         attempts: int = ATTEMPTS,
         ordered: bool = True,
         start: StartPosition | None = None,
     ) -> Callable[[M], M]:
         """Return a decorator that subscribes a handler to topics, as in `@service.on("order.*")`.
 
-        The handler receives the published value and, if it has a second parameter, the topic. By
-        default, delivery is at most once: the handler sees the messages (`Node.publish`) and events
-        (`Node.events`) that are published while its node is running.
+        The handler receives the published value and, if it has a second parameter, the topic.
+        Without a group, or with `durable=False`, delivery is at most once: the handler sees the
+        messages (`Node.publish`) and events (`Node.events`) that are published while its node is
+        running.
 
         With `durable=True`, the handler receives only events, and delivery is at least once, even
         across crashes. A durable handler can annotate its second parameter as `microos.Event` to
@@ -400,7 +401,8 @@ class Service:
                 without a group, every instance receives every message. Required with
                 `durable=True`, because the cluster stores the group's offsets under this name.
             timeout: Seconds after which the handler is cancelled. Defaults to 60.
-            durable: Whether to handle events at least once. Defaults to False.
+            durable: Whether to handle events at least once. A handler with a `group` must say
+                which it wants, and for others the default is False.
             attempts: How many times to try an event before publishing it to the dead-letter topic,
                 which is named after the event's topic with the suffix `.dlq`. Retries back off
                 exponentially from 1 to 60 seconds. Defaults to 20.
@@ -413,8 +415,8 @@ class Service:
 
         Raises:
             TypeError: If the function isn't a valid handler, a pattern is not a string, `attempts`,
-                `ordered` or `start` is given without `durable=True`, or a durable handler has no
-                `group`.
+                `ordered` or `start` is given without `durable=True`, a durable handler has no
+                `group`, or a `group` is given without `durable`.
             ValueError: If an argument is invalid or the function is already declared.
 
         Example:
@@ -440,6 +442,16 @@ class Service:
         has_durable_options = attempts != ATTEMPTS or not ordered or start is not None
         if has_durable_options and not durable:
             raise TypeError(f"{self.name}: attempts, ordered and start require durable=True")
+        if group and durable is None:
+            # A group suggests Kafka's guarantee, and a handler that lacks it passes every test in
+            # which nothing raises or restarts.
+            raise TypeError(
+                f"{self.name}: the handler for {patterns[0]!r} has a group, so it must choose a "
+                "guarantee; pass durable=True to handle each event at least once, or durable=False "
+                "to get messages and events at most once; for a handler that has run before, pass "
+                'durable=False, or durable=True, start="latest", so that it doesn\'t replay the '
+                "events that it has already handled"
+            )
         if durable and not group:
             raise TypeError(
                 f"{self.name}: the durable handler for {patterns[0]!r} requires a consumer group, "
@@ -450,7 +462,7 @@ class Service:
         def declare(handler: M) -> M:
             endpoint = SubscriberEndpoint(self.name, handler, timeout)
             _check_group_length(endpoint, group)
-            endpoint.check_signature(is_durable=durable)
+            endpoint.check_signature(is_durable=bool(durable))
 
             # The endpoint runs the handler, and the subscription says what is delivered to it.
             self._add_endpoint(endpoint)

@@ -17,8 +17,9 @@ from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
     from microos.testing._daemons import Process, Processes, eventually, free_port, processes
-    from microos.testing._delays import run_tasks, skip_delays
+    from microos.testing._delays import skip_delays
     from microos.testing._fake import fake
+    from microos.testing._idle import run_tasks
     from microos.testing._loopback import LocalCluster, nodes
     from microos.testing._sim.cluster import Cluster
     from microos.testing._sim.clusters import Clusters

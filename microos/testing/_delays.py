@@ -1,4 +1,4 @@
-"""Lets a test run its background tasks without sleeping."""
+"""Lets a test skip the delays of tasks and events."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import Any, overload
 
 from microos import aio, blocking
 from microos._base.encoding.codec import encode
-from microos._base.python.arguments import require_seconds
 from microos._kernel.execution.current_node import lazy_nodes
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.writes.batches import in_batches
@@ -16,83 +15,14 @@ from microos._node.node import Node
 from microos.task._commands import RescheduleTask, SettleDelayedEvents
 from microos.task._record import id_of
 from microos.task._state_machine import TaskStateMachine
-from microos.task._store import no_worker_message
 from microos.task._table import key_of
 from microos.testing._daemons import TIMEOUT
 from microos.testing._loopback import run_in
 
-POLL_INTERVAL = 0.01
-"""Seconds between checks of whether the queue is idle."""
 
-UNSERVED_TIMEOUT = 5.0
-"""Seconds after which `run_tasks` gives up on a task for which there is no worker."""
-
-
-@overload
-def run_tasks(node: aio.Node, *, timeout: float = ...) -> Awaitable[None]: ...
-@overload
-def run_tasks(node: blocking.Node, *, timeout: float = ...) -> None: ...
-def run_tasks(node: Any, *, timeout: float = TIMEOUT) -> Any:
-    """Let the cluster run every task that is due, and return once its queue is idle.
-
-    That includes the tasks that those tasks enqueue or unblock, and compensations, but not those
-    that are waiting for a delay or a backoff. A task that fails doesn't raise here, so check its
-    `result`. Await the result unless the node has the blocking API. Cancelling the call has no side
-    effects.
-
-    Args:
-        node: Any node of the cluster.
-        timeout: Seconds to wait. Defaults to 30.
-
-    Raises:
-        AssertionError: If the queue isn't idle in time, or no node can run a task that is due.
-        NoQuorumError: If the cluster has no leader.
-
-    Example:
-        >>> mailer = microos.Service("mailer")
-        >>> sent = []
-        >>> @mailer.task
-        ... async def remind(name: str) -> None:
-        ...     sent.append(name)
-        >>> async with microos.testing.nodes(1, mailer) as (worker,):
-        ...     _ = await worker.tasks.enqueue(remind, "Ann")
-        ...     await microos.testing.run_tasks(worker)
-        >>> sent
-        ['Ann']
-    """
-    require_seconds("timeout", timeout)
-    node = _opened(node)
-    return run_in(node, _run_tasks(handle_of(node), timeout))
-
-
-def _opened(node: Any) -> Any:
+def opened(node: Any) -> Any:
     """Return the node behind a lazy one, such as the Django app's."""
     return lazy_nodes[node](node) if node in lazy_nodes else node
-
-
-async def _run_tasks(node: Node, timeout: float) -> None:
-    features = features_of(node)
-    clock = features.kernel.runtime.clock
-    deadline = clock.now() + timeout
-    while True:
-        summary = await features.task_inspector.summarize_all(TIMEOUT)
-        busy = [each for each in summary.counts if each.queued or each.running]
-        if not (busy or summary.has_due):
-            return
-        # A worker whose event loop is blocked withdraws for a moment, so don't give up at once.
-        is_late = clock.now() >= deadline
-        for each in busy:
-            has_waited = is_late or summary.now - each.queued_since > UNSERVED_TIMEOUT
-            if each.queued and not each.has_workers and has_waited:
-                raise AssertionError(no_worker_message(each.name))
-            if each.stranded and has_waited:
-                raise AssertionError(
-                    f"no running worker understands a task of {each.name}; its status says why"
-                )
-        if is_late:
-            names = ", ".join(each.name for each in busy) or "a cancelled task that hasn't stopped"
-            raise AssertionError(f"the queue is still busy after {timeout:g} s, with {names}")
-        await clock.sleep(POLL_INTERVAL)
 
 
 @overload
@@ -123,7 +53,7 @@ def skip_delays(node: Any) -> Any:
         ...     print(await microos.testing.skip_delays(worker), await handle.result())
         ['ann'] reminded Ann
     """
-    node = _opened(node)
+    node = opened(node)
     return run_in(node, _skip_delays(handle_of(node)))
 
 

@@ -149,6 +149,11 @@ class MessageSender:
             return self._wait_for_room(full)
         return trio.lowlevel.checkpoint_if_cancelled()  # noqa: ASYNC105  # The caller waits.
 
+    @property
+    def is_sending(self) -> bool:
+        """Whether any message is unacknowledged."""
+        return bool(self._send_queues)
+
     def has_room(self, node_id: NodeId) -> bool:
         """Return whether a node is below its limit of unacknowledged messages."""
         queue = self._send_queues.get(node_id)

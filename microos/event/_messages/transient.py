@@ -74,6 +74,9 @@ from microos.event._topic import (
 
 T = TypeVar("T")
 
+ACTIVITY = "microos.messages.activity"
+"""The endpoint that returns a node's `MessageActivity`."""
+
 READER_PREFIX = "microos.subscriptions."
 """Precedes a number to form the name of a subscription from `MessageBus.subscribe`."""
 
@@ -112,6 +115,17 @@ class MessageSubscriber(NamedTuple):
     """Reaches the event loop in which `handler` must be called."""
 
 
+class MessageActivity(msgspec.Struct, frozen=True, array_like=True):
+    """What a node's transient handlers are doing, so that a test can wait for them."""
+
+    started: int
+    """How many messages the handlers have ever been given."""
+    running: tuple[str, ...]
+    """The names of the handlers that are running."""
+    is_sending: bool
+    """Whether another node has yet to acknowledge a message."""
+
+
 class _MessageListener(NamedTuple):
     """A subscription from `MessageBus.listen`."""
 
@@ -131,6 +145,8 @@ class MessageBus:
     Args:
         subscribers: The handlers declared with `Service.on`, by endpoint name.
         declared_codecs: The codecs of the topics declared with `Service.publishes`.
+        on_unreceived: Called with the topic of an application's message that has no subscriber.
+            Its exception reaches the publisher.
     """
 
     def __init__(
@@ -140,8 +156,10 @@ class MessageBus:
         eligibility: Eligibility,
         subscribers: Mapping[str, MessageSubscriber],
         declared_codecs: Mapping[str, Codec[Any]],
+        on_unreceived: Callable[[str], None],
     ) -> None:
         self._kernel = kernel
+        self._on_unreceived = on_unreceived
         self.declared_codecs = declared_codecs
         self.access = kernel.access
         self._clock = kernel.runtime.clock
@@ -160,6 +178,7 @@ class MessageBus:
         """Numbers the subscriptions of readers and listeners, to give each a unique name."""
         self._running: Counter[str] = Counter()
         """The number of messages that each subscriber is handling."""
+        self._started = 0
         self._overloaded: dict[str, None] = {}  # Every message touches it, hence the dict.
         """The subscribers that are shedding load, so that each episode is logged only once."""
         self._directory = SubscriptionDirectory(kernel, eligibility)
@@ -174,6 +193,7 @@ class MessageBus:
         )
 
         kernel.calls.serve_inline(ENDPOINT, self._receive)
+        kernel.calls.serve_inline(ACTIVITY, self._report_activity)
         kernel.members.on_change(self._update_declared)
         self.access.on_change(self._check_readers)
 
@@ -210,6 +230,8 @@ class MessageBus:
             if not self._directory.is_informed():
                 await self._directory.wait_informed()
             receivers = self._directory.receivers(topic)
+        if not receivers and not is_internal:
+            self._on_unreceived(topic)
 
         recorder = self._kernel.telemetry.recorder
         if is_in_trace():
@@ -333,8 +355,13 @@ class MessageBus:
         except UnavailableError:  # This node is stopping.
             return False
         self._running[name] += 1
+        self._started += 1
         self._overloaded.pop(name, None)
         return True
+
+    def _report_activity(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
+        running = tuple([name for name, count in self._running.items() if count])
+        return encode(MessageActivity(self._started, running, self._sender.is_sending))
 
     def _report_overload(self, envelope: MessageEnvelope) -> None:
         name = envelope.subscription

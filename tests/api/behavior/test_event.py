@@ -27,7 +27,7 @@ async def test_every_subscriber_and_one_subscriber_per_group_get_a_message(app: 
     async def read(order: Order) -> None:
         received.append((microos.current_node().name, order.id))
 
-    @watcher.on("order.**", group="pool")
+    @watcher.on("order.**", group="pool", durable=False)
     async def share(order: Order, topic: str) -> None:
         shared.append((order.id, topic))
 
@@ -44,6 +44,22 @@ async def test_every_subscriber_and_one_subscriber_per_group_get_a_message(app: 
     assert sorted(shared) == [(id, "order.placed") for id in range(100)] + [
         (100, "order.placed.eu")
     ]
+
+
+async def test_a_message_that_only_a_durable_handler_waits_for_is_rejected(app: App) -> None:
+    mailer = Service("mailer")
+
+    @mailer.on("order.placed", "audit.**", group="mailer", durable=True)
+    async def confirm(order: int) -> None: ...
+
+    await app.open(mailer)
+    node = await app.open()
+
+    with pytest.raises(microos.RejectedError, match=r"'mailer'.*node\.events\.topic"):
+        await node.publish("order.placed", 1)
+    assert await node.publish("audit.room", 1) == 0
+    async with node.subscribe("order.placed"):
+        assert await node.publish("order.placed", 1) == 1
 
 
 @pytest.mark.slow

@@ -38,7 +38,7 @@ class Orders:
                 raise ConnectionError("wrong password")
             self.events[machine] += 1
 
-        @service.on("placed", group="live")
+        @service.on("placed", group="live", durable=False)
         async def display(number: int) -> None:
             self.messages[machine] += 1
 

@@ -37,7 +37,7 @@ class Subscribers:
         async def read(order: Order) -> None:
             self.read[node, order.id] += 1
 
-        @service.on("order.**", group="pool")
+        @service.on("order.**", group="pool", durable=False)
         async def share(order: Order, topic: str) -> None:
             self.shared[order.id] += 1
             self.topics.add(topic)

@@ -45,7 +45,7 @@ class Shop(Work):
                     raise ConnectionError(fault)
                 return fault or None
 
-            @service.on("order", group="shop")
+            @service.on("order", group="shop", durable=False)
             async def deliver(message: int) -> None:
                 self.received.append(machine)
 

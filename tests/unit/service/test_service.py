@@ -140,6 +140,17 @@ def test_invalid_subscriptions_are_rejected_when_declared() -> None:
         service.on("order.*", durable=True, group="g" * 129)(two_texts)
 
 
+def test_a_handler_with_a_group_must_choose_its_guarantee() -> None:
+    service = Service("mail")
+
+    with pytest.raises(TypeError, match=r'durable=False, or durable=True, start="latest"'):
+        service.on("order.placed", group="mail")
+
+    service.on("order.placed", group="mail", durable=False)
+    service.on("order.placed", group="mail", durable=True)
+    service.on("order.placed")
+
+
 def test_invalid_checks_are_rejected_when_declared() -> None:
     service = Service("shop")
 

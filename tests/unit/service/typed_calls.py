@@ -37,7 +37,7 @@ async def convert(parts: AsyncIterator[bytes]) -> AsyncIterator[str]:
         yield part.decode()
 
 
-@shop.on("order.*", group="shop")
+@shop.on("order.*", group="shop", durable=False)
 async def placed(order: int, topic: str) -> None: ...
 
 

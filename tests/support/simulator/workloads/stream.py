@@ -166,7 +166,7 @@ class StreamWorkload:
         async def read(message: int) -> None:
             checker.received(message, f"{name}.{self._process.boot}")
 
-        @flow.on("news.**", group="pool")
+        @flow.on("news.**", group="pool", durable=False)
         async def share(message: int) -> None:
             checker.received(message, "pool")
 

@@ -188,7 +188,7 @@ def test_unresponsive_consumer_delays_few_events_of_its_group() -> None:
     found: list[int] = []
     mailer = Service("mailer")
 
-    @mailer.on("order.*", group="mailer")
+    @mailer.on("order.*", group="mailer", durable=False)
     async def mail(value: int) -> None:
         found.append(value)
 
