@@ -37,6 +37,7 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.router._error_classes import has_explicit_message, is_application_error
+from microos.router._http_call import IDEMPOTENT
 from microos.trace._web import _record_handled_exception
 
 logger = logging.getLogger("microos.http")
@@ -60,6 +61,16 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
     """Return the response for an error that is being handled, and log it if it is a failure."""
     kind, api_status = classify(error)
     status = _public_status(error, api_status)
+
+    # An `UnavailableError` only says that one operation had no effect. The view that made it has
+    # been running, and may have charged a card already. So unless its method is idempotent, the
+    # response must neither claim that nothing happened nor invite a retry. Only the application
+    # can know better, when it turns a visitor away with a rate limit of its own.
+    is_own_limit = status == HTTPStatus.TOO_MANY_REQUESTS and origin_of(error) == "application"
+    is_repeatable = method in IDEMPOTENT or is_own_limit
+    if kind == "unavailable" and not is_repeatable:
+        kind = "remote"
+
     failure: dict[str, object] = {"kind": kind, "message": _phrase(status)}
     if status >= 500 and not is_overload(error):  # A traceback each would add to the load.
         logger.error("%s %r failed with status %d", method, path, status, exc_info=error)
@@ -80,7 +91,9 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
         # What is unavailable is something that we have called. If callers opened our circuit, its
         # outage would spread to all our routes, and from there up the chain.
         headers[OUTCOME_HEADER] = OVERLOADED if is_overload(error) else FAILED
-    return RawResponse(status, headers | retry_headers(error), encode({"error": failure}))
+    if is_repeatable:
+        headers |= retry_headers(error)
+    return RawResponse(status, headers, encode({"error": failure}))
 
 
 def _public_reason(error: MicroosError) -> str:

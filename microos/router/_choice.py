@@ -265,7 +265,8 @@ def record_status(choice: SelectedInstance, status: int, headers: Mapping[str, s
     message = f"status {status}"
     outcome = outcome_of_status(status)
     marker = headers.get(OUTCOME_HEADER)
-    asks_to_wait = status in SHED_STATUSES and "Retry-After" in headers
+    # A view that has met overload sends no `Retry-After` if a retry could repeat its side effects.
+    asks_to_wait = status in SHED_STATUSES and ("Retry-After" in headers or marker == OVERLOADED)
     choice._was_shed = asks_to_wait and marker not in (FAILED, REJECTED)
     if choice._was_shed and marker == OVERLOADED:
         choice._error = RemoteError(message, reason="overloaded")

@@ -189,5 +189,6 @@ def error_response(error: Exception) -> RawResponse:
     if fields is not None:
         failure.fields = fields
     response = json_response({"error": failure}, status)
-    response.headers.update(retry_headers(error))
+    if kind == "unavailable":  # After any other error, a retry could repeat a side effect.
+        response.headers.update(retry_headers(error))
     return response
