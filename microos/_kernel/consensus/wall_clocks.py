@@ -1,5 +1,6 @@
 """Asks the voters for the time, so that one wrong wall clock can't pass for downtime."""
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Annotated
 
@@ -37,7 +38,9 @@ class VoterWallClocks:
     async def _tell_time(self, call: IncomingCall) -> bytes:
         return encode(self._clock.wall())
 
-    async def compare(self, patience: int = 1) -> tuple[float, float]:
+    async def compare(
+        self, patience: int = 1, offset_of: Callable[[NodeId], float] = lambda voter_id: 0.0
+    ) -> tuple[float, float]:
         """Return how far a majority is at least ahead of us, and by how much more it may be.
 
         Both are in seconds. If all of three voters respond, they are the median and 0. If only two
@@ -45,6 +48,7 @@ class VoterWallClocks:
 
         Args:
             patience: A factor for the timeout.
+            offset_of: Returns the seconds to subtract from a voter's wall clock.
 
         Raises:
             NoQuorumError: If no majority of the voters responds in time.
@@ -52,13 +56,14 @@ class VoterWallClocks:
         voters = self._log.configuration.voters
         timeout = patience * TIMEOUT * self._transport.links.timeouts.latency_factor
         deadline = self._clock.now() + timeout
-        skews = [0.0] if self._node_id in voters else []
+        skews = [-offset_of(self._node_id)] if self._node_id in voters else []
 
         async def ask(voter_id: NodeId) -> None:
             with suppress(MicroosError):
                 reply = await self._transport.calls.attempt(voter_id, WALL_CLOCK, b"", deadline)
                 if self._clock.now() <= deadline:  # If we were suspended, the response is old.
-                    skews.append(_decode_time(reply.body) - self._clock.wall())
+                    time = _decode_time(reply.body) - offset_of(voter_id)
+                    skews.append(time - self._clock.wall())
 
         async with trio.open_nursery() as nursery:
             for voter_id in voters:

@@ -18,6 +18,7 @@ from math import inf
 import trio
 
 from microos._base.timing.clock import next_second
+from microos._kernel.consensus.retention import PATIENCE_MAX
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError
 from microos.kv._durable.state_machine import DurableStateMachine, DurableTick, DurableWritten
@@ -28,7 +29,7 @@ from microos.kv._durable.ttl_clock import (
     TtlClockEstimate,
 )
 from microos.raft.diagnostics import LeaderChanged
-from microos.ring.entry import expiry_of, pack_entry, value_of, version_of
+from microos.ring.entry import EXPIRY_MAX, expiry_of, pack_entry, value_of, version_of
 
 RETRY_DELAY = 0.05
 """Seconds before a failed command is submitted again."""
@@ -68,6 +69,8 @@ class DurableExpiry:
         """The last term in which this process committed a reading."""
         self._clock_requested_in: EpochTerm | None = None
         """The last term in which a write was turned away because the clock wasn't running."""
+        self._patience = 1
+        """A factor for how long the voters get to tell the time, which grows with each failure."""
         self._waiting_reads = trio.lowlevel.ParkingLot()
         """The reads that are waiting for a command."""
         self._sleep_scope = trio.CancelScope()
@@ -241,13 +244,39 @@ class DurableExpiry:
         log = self._kernel.log
         # Entries that haven't been applied yet could resume the clock, and so void the estimate.
         await log.member_barrier(self._clock.now() + self._settings.timeout)
+
+        # After a restart, only wall clocks can tell how long the cluster was down. Ours may have
+        # come back days ahead, which would expire every key, so we ask the voters.
+        term = self._current_term()
+        skew = None
+        if not self._is_synchronized() and self._has_keys_to_age():
+            skew = await self._compare_wall_clocks()
+
         group = log.member_group
         leadership = None if group is None else group.consensus.raft.leadership
-        if leadership is None:
+        if leadership is None or self._current_term() != term:
             return
         log_time = leadership.log_time(self._clock.now()) // 1000
         estimate = self._now() if self._is_synchronized() else None
+        if skew is not None:
+            estimate = min(max(0, int((self._clock.wall() + skew) * 1000.0)), EXPIRY_MAX)
         await self._commit_reading(ResumeTtlClock(self._read_wall_clock(), log_time, estimate))
+
+    def _has_keys_to_age(self) -> bool:
+        state_machine = self._state_machine
+        return state_machine.next_expiry is not None and bool(state_machine.clock.offsets)
+
+    async def _compare_wall_clocks(self) -> float:
+        """Return the TTL clock as a majority of the voters see it, minus our wall clock."""
+        clock = self._state_machine.clock
+        offsets = {each: clock.offset_of(each) for each in self._kernel.log.configuration.voters}
+        patience = self._patience
+        self._patience = min(patience + 1, PATIENCE_MAX)
+        skew, _ = await self._kernel.wall_clocks.compare(
+            patience, lambda voter_id: offsets[voter_id] / 1000.0
+        )
+        self._patience = 1
+        return skew
 
     async def _commit_reading(self, command: RecordWallClock | ResumeTtlClock) -> None:
         term = self._current_term()

@@ -5,7 +5,7 @@ it stands still between one leader and the next. `TtlClock` is log time plus tho
 leader measures its gap, and commits it in a `ResumeTtlClock` command:
 
     the leader was running during the gap   ─▶ its monotonic clock (`TtlClockEstimate`)
-    the leader has restarted                ─▶ its wall clock, compared with its last reading
+    the leader has restarted                ─▶ the voters' wall clocks, against their last readings
 
 Log time itself must keep pausing. Event retention, deduplication and revocation lists remember
 things for at least some time, and a wrong wall clock must not make them forget.
@@ -13,6 +13,8 @@ things for at least some time, and a wrong wall clock must not make them forget.
 Invariants:
 
 - The clock never goes backward, so an expired key never reappears.
+- One wrong wall clock expires nothing. Only the downtime that a majority of the voters have seen
+  counts, because a key that has expired can't be brought back.
 - Each node's wall clock is compared with its own earlier reading, so skew between nodes doesn't
   matter. A node replaces its reading when its wall clock steps, so that the step isn't mistaken for
   downtime after the next restart.
@@ -55,7 +57,10 @@ class ResumeTtlClock(msgspec.Struct, frozen=True, array_like=True, tag=4):
     log_time: _Milliseconds
     """The log time at which the reading was taken."""
     estimate: _Milliseconds | None
-    """The TTL clock at that time, or None if the leader has restarted and can't tell."""
+    """The TTL clock at that time, or None if no key has a TTL.
+
+    In format 6 and earlier, it is also None after a restart, and the reading alone then decides.
+    """
 
 
 class TtlClock:
@@ -106,9 +111,13 @@ class TtlClock:
             return command.estimate
         if not self.offsets:
             return 0
+        return command.reading.wall - self.offset_of(command.reading.node_id)
+
+    def offset_of(self, node_id: str) -> int:
+        """Return a node's wall clock minus this clock, provided that there is any reading."""
         # A node that is new to the data, as after a restore, relies on the other nodes' readings.
         median = sorted(self.offsets.values())[len(self.offsets) // 2]
-        return command.reading.wall - self.offsets.get(command.reading.node_id, median)
+        return self.offsets.get(node_id, median)
 
     def _store(self, node_id: str, offset: int) -> None:
         self.offsets.pop(node_id, None)

@@ -152,6 +152,35 @@ def test_a_step_before_a_restart_is_not_mistaken_for_downtime(
     run_cluster(scenario, 1)
 
 
+@pytest.mark.slow
+@pytest.mark.guarantee("durable-buckets", "Clock steps")
+@pytest.mark.parametrize("step", [-HOUR, HOUR])
+def test_one_clock_that_steps_during_a_power_cut_changes_no_ttl(step: float) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        cluster.shift_wall_clock(1, 5 * HOUR)  # A lasting skew is no step.
+        await tokens(cluster[0]).put("session", 1, ttl=1000.0)
+        ends = cluster.now + 1000.0
+
+        # Nobody can choose the next leader, so repeat until it has been the one with the step.
+        for _ in range(20):
+            await cluster.sleep(3.0)
+            for number in range(3):
+                cluster.crash(number, silent=True)
+            cluster.shift_wall_clock(0, step)
+            await cluster.sleep(20.0)
+            for number in range(3):
+                cluster.restart(number)
+            await cluster.ready(60.0)
+
+            left = await time_left(cluster[0], "session")
+            assert left == pytest.approx(ends - cluster.now, abs=1.0)
+            if cluster.leader() == 0:
+                break
+
+    run_cluster(scenario, 3)
+
+
 @pytest.mark.guarantee("durable-buckets", "Clock steps")
 def test_an_expired_key_stays_expired_if_the_clock_is_set_back_during_a_restart() -> None:
     async def scenario(cluster: Cluster) -> None:
