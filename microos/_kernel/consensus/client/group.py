@@ -58,8 +58,8 @@ client until it applies the entry that adds it. It then opens one more stream, f
 that includes the members-only state machines, and starts its log from that. `run` returns, and
 `roles/member_role.py` replaces this group with a `MemberGroup`.
 
-Threads: node only. Other threads call `post`, and read `source`, `leader`, `stream` and
-`freshness`.
+Threads: node only. Other threads call `post` and `forget_commits`, and read `source`, `leader`,
+`stream` and `freshness`.
 """
 
 from __future__ import annotations
@@ -167,6 +167,7 @@ class ClientGroup:
         # Commands and read barriers. Binding the methods saves a call for each request.
         self._requests = ClientRequests(parts, self, self._replica, self._selector)
         self.post = self._requests.post
+        self.forget_commits = self._requests.forget_commits
         self.barrier = self._requests.barrier
 
         # Sessions that are carried over still refer to the group that this one replaces.

@@ -37,6 +37,7 @@ from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.encoding.codec import encode
 from microos._base.types import Index, NodeId
+from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome
 from microos._kernel.consensus.client.replica import ClientReplica
 from microos._kernel.consensus.client.selector import MemberSelector
@@ -198,6 +199,12 @@ class ClientRequests:
         self._in_flight.pop(commit, None)
         commit.cancel_step()
 
+    def forget_commits(self, calls: CallDriver) -> None:
+        """See `LogAccess.forget_commits`."""
+        for each in list(self._in_flight):  # Other threads are changing it.
+            if isinstance(each, RemoteCommit) and each.batch.calls is calls:
+                self._in_flight.pop(each, None)
+
     def _attempt(self, commit: RemoteCommit) -> None:
         """Send a batch to the member that this node follows, or try later if there is none."""
         batch = commit.batch
@@ -246,7 +253,7 @@ class ClientRequests:
 
     def _attempt_ended(self, commit: RemoteCommit, outcome: Outcome) -> None:
         batch = commit.batch
-        del self._in_flight[commit]
+        self._in_flight.pop(commit, None)  # `forget_commits` may have come first.
         if isinstance(outcome, MicroosError):
             self._attempt_failed(commit, outcome)
             return

@@ -22,6 +22,7 @@ from microos._base.encoding.codec import encode
 from microos._base.ordered_set import OrderedSet
 from microos._base.timing.clock import Clock
 from microos._base.types import Index, NodeId, SessionId, Term
+from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.disk.storage import RaftStorage
 from microos._kernel.consensus.member.uncommitted import UncommittedCommands
 from microos._kernel.consensus.sessions.batch import BatchOutcome, CommandBatch
@@ -216,6 +217,9 @@ class RaftRequests:
         if not done.is_set() or read.index is None or read.index > self._state_machines.applied:
             raise NoQuorumError(f"the read could not be confirmed by a quorum: {self.reason()}")
         return read.index
+
+    def forget_commits(self, calls: CallDriver) -> None:
+        """Do nothing, because the node's thread ends each batch by its deadline. Threads: any."""
 
     def propose_as_leader(self, command: LogCommand) -> bool:
         """Append a command only if this node is the leader, and return whether it was appended."""

@@ -20,6 +20,7 @@ from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
 from microos._base.ordered_set import OrderedSet
 from microos._base.types import Index, NodeId, SessionId, Term
+from microos._kernel.calls.driver import CallDriver
 from microos._kernel.consensus.sessions.batch import CommandBatch
 from microos._kernel.local.runtime import Runtime
 from microos.errors import NoQuorumError
@@ -54,6 +55,13 @@ class LogAccess(Protocol):
     def reason(self) -> str: ...
     async def barrier(self, deadline: float) -> Index: ...
     def propose_as_leader(self, command: LogCommand) -> bool: ...
+
+    def forget_commits(self, calls: CallDriver) -> None:
+        """Drop whatever is left of the batches of a data path that is being closed.
+
+        An exception from a signal handler can strike between `post` and the sender's record of it,
+        and then nobody would ever cancel the batch. Threads: any.
+        """
 
     def post(self, batch: CommandBatch) -> Callable[[], None]:
         """Start committing a batch from its sender's thread, and return a function that cancels it.

@@ -166,6 +166,8 @@ class CommandSender:
         for sent in list(self._batches_in_flight.values()):
             sent.cancel()
             self._complete(sent, node_stopped_error())
+        if self._is_on_path:
+            self._current_log().forget_commits(self._calls)
 
     # Sending.
 

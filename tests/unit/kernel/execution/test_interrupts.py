@@ -110,6 +110,35 @@ def test_an_interrupted_operation_raises_and_leaves_the_node_usable(
     eventually(lambda: not any(each._claims for each in pool._pool), "no path is left claimed")
 
 
+# An interruption while a path is being opened leaves its sockets to the garbage collector.
+@pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
+@pytest.mark.parametrize("name", ["put", "publish"])
+def test_an_interrupted_commit_leaves_nothing_in_the_queues(
+    client: Any, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos._kernel.calls.data_path.DIAL_INTERVAL", 0.0)
+    stock = client.kv.bucket("stock", int, durable=True)
+    placed = client.events.topic("order.placed", int)
+
+    def operation() -> object:
+        return stock.put("book", 1) if name == "put" else placed.publish(1)
+
+    def waiting() -> dict[str, int]:
+        queues = client.statistics().queues
+        return {each.name: each.size for each in queues if each.size and each.name in watched}
+
+    watched = ("client.commands", "event.publish")
+    for step in count(1):
+        operation()
+        if not interrupt_at(step, KeyboardInterrupt(), operation):
+            break
+
+    assert step > 30
+    operation()
+    eventually(lambda: not waiting(), "the queues are empty")
+    gc.collect()
+
+
 def test_a_signal_handler_may_wait_for_the_node_while_it_holds_the_shared_lock(client: Any) -> None:
     client.call(charge, next(ids))
 
