@@ -5,6 +5,7 @@ python examples/auth.py
 """
 
 import asyncio
+from tempfile import TemporaryDirectory
 
 import microos.aio
 from microos.auth import acting_as, generate_secret
@@ -19,11 +20,12 @@ async def take(item: str) -> str:
     return f"{identity.name} took a {item}"
 
 
-async def main() -> None:
+async def main(folder: str) -> None:
     # All nodes share the cluster secret, which encrypts the token signing keys.
     settings = microos.Settings.load(secret=generate_secret())
+    with_disk = settings.replace(data_dir=folder)  # Accounts need a data directory.
     async with (
-        microos.aio.open(stock, settings=settings) as a,
+        microos.aio.open(stock, settings=with_disk) as a,
         microos.aio.open(seeds=[a.address], settings=settings) as b,
     ):
         await b.wait_ready()
@@ -39,4 +41,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    with TemporaryDirectory() as folder:
+        asyncio.run(main(folder))

@@ -6,6 +6,7 @@ python examples/config.py
 
 import asyncio
 from datetime import timedelta
+from tempfile import TemporaryDirectory
 
 import msgspec
 
@@ -17,8 +18,9 @@ class Limits(msgspec.Struct):
     retry_delay: timedelta = timedelta(seconds=1)
 
 
-async def main() -> None:
-    async with microos.aio.open() as a, microos.aio.open(seeds=[a.address]) as b:
+async def main(folder: str) -> None:
+    settings = microos.Settings.load(data_dir=folder)  # Config needs a data directory.
+    async with microos.aio.open(settings=settings) as a, microos.aio.open(seeds=[a.address]) as b:
         await b.wait_ready()
         limits = b.config.value("orders.limits", Limits)
         print("initially:", limits.current)
@@ -37,4 +39,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    with TemporaryDirectory() as folder:
+        asyncio.run(main(folder))

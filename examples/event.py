@@ -5,6 +5,7 @@ python examples/event.py
 """
 
 import asyncio
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import microos.aio
@@ -22,8 +23,9 @@ async def confirm(total_cents: int, event: microos.Event[Any]) -> None:
     await sent.publish(total_cents, key=event.key, id=event.id)  # The ID makes this idempotent.
 
 
-async def main() -> None:
-    async with microos.aio.open(mailer) as node:
+async def main(folder: str) -> None:
+    settings = microos.Settings.load(data_dir=folder)  # Durable events need a data directory.
+    async with microos.aio.open(mailer, settings=settings) as node:
         await node.wait_ready()
         async with node.events.topic("mail.sent", int).subscribe() as sent:
             await node.events.topic("order.placed", int).publish(995, key="o-1")
@@ -33,4 +35,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    with TemporaryDirectory() as folder:
+        asyncio.run(main(folder))
