@@ -15,7 +15,10 @@ from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
 from microos._base.values import codec_of
 from microos._hosting.servers import uvicorn
+from microos._kernel.execution.current_node import hosting_node
 from microos.event import MessageReader
+from microos.integrations._leases import confirm_leases
+from microos.sync._lock import RequestLeases, request_leases
 
 _SHUTDOWN_POLL_INTERVAL = 0.25
 """Seconds between the checks of whether the server is shutting down, while streams are open."""
@@ -136,7 +139,10 @@ class EventStreams:
 
 
 class WatchedResponse(msgspec.Struct, eq=False):
-    """Notes whether a response has started, and whether it is an event stream."""
+    """Notes whether a response has started, and whether it is an event stream.
+
+    It also keeps a successful response from starting if the request has lost a lock.
+    """
 
     _send: Send
     _streams: EventStreams | None
@@ -147,12 +153,23 @@ class WatchedResponse(msgspec.Struct, eq=False):
     def send(self, message: Message) -> Awaitable[None]:
         # This isn't a coroutine, because each one adds a percent to a trivial request.
         if not self.has_started and message["type"] == "http.response.start":
-            self.has_started = True
-            if self._streams is not None:
-                for name, value in message.get("headers", ()):
-                    if name == b"content-type" and value.startswith(b"text/event-stream"):
-                        return self._start_stream(message, self._streams)
+            if (leases := request_leases.get()) and message["status"] < 400:
+                return self._start_unless_lost(message, leases)
+            return self._start(message)
         return self._send(message)
+
+    def _start(self, message: Message) -> Awaitable[None]:
+        self.has_started = True
+        if self._streams is not None:
+            for name, value in message.get("headers", ()):
+                if name == b"content-type" and value.startswith(b"text/event-stream"):
+                    return self._start_stream(message, self._streams)
+        return self._send(message)
+
+    async def _start_unless_lost(self, message: Message, leases: RequestLeases) -> None:
+        if (node := hosting_node.get()) is not None:
+            await confirm_leases(node, leases)
+        await self._start(message)
 
     async def _start_stream(self, message: Message, streams: EventStreams) -> None:
         await self._send(message)

@@ -29,12 +29,13 @@ from microos._hosting.servers import stopping
 from microos._hosting.servers.app_name import declare_web_application
 from microos._hosting.supervision import supervise
 from microos._kernel.execution.current_node import hosting_node, using_node
-from microos.errors import MicroosError, SettingsError
+from microos.errors import LeaseLostError, MicroosError, SettingsError
 from microos.http._health import PATHS, check_health
 from microos.integrations._frameworks import public_response
 from microos.integrations._limits_uri import register_limits_storage
 from microos.service._service import Service
 from microos.settings import Settings
+from microos.sync._lock import request_leases
 from microos.trace._instrumentation import instrument
 from microos.trace._web import AsgiTracingMiddleware
 
@@ -189,6 +190,7 @@ class _NodeMiddleware:
         # This does the same as `with using_node(node)`, which costs too much for every request.
         node = self._installation.node
         node_reset_token = None if node is None else hosting_node.set(node)
+        leases_reset_token = request_leases.set({})
         try:
             await self._app(scope, receive, watcher.send)
         except Exception as error:
@@ -198,6 +200,7 @@ class _NodeMiddleware:
             if not has_responded:  # It isn't a microos error.
                 raise
         finally:
+            request_leases.reset(leases_reset_token)
             if node_reset_token is not None:
                 hosting_node.reset(node_reset_token)
             if watcher.stream is not None:
@@ -246,6 +249,10 @@ async def _respond_to_error(
         if other_errors is not None:
             return False
         error = error.exceptions[0]
+    # `WatchedResponse` reports a lost lock from within `send`. If the application has a handler for
+    # that error, Starlette thinks it too late to call it, and raises its own.
+    if type(error) is RuntimeError and isinstance(error.__cause__, LeaseLostError):
+        error = error.__cause__
     if scope["type"] != "http" or not isinstance(error, MicroosError):
         return False
     response = public_response(error, scope["method"], scope["path"])

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from types import TracebackType
@@ -91,6 +92,12 @@ releases (`_kernel/shutdown/leases.py`).
 """
 
 RELEASE_BACKOFF = Backoff(0.1, 0.5)
+
+RequestLeases = dict["Lease", Activity | None]
+"""Leases, each with what tracks its `with` block if that runs outside the node's event loop."""
+
+request_leases: ContextVar[RequestLeases | None] = ContextVar("request_leases", default=None)
+"""The locks that the current web request holds (`integrations/_leases.py`)."""
 
 
 class Lease(Handle):
@@ -575,6 +582,8 @@ class Lock(Handle):
         """Wakes `_wait_for_turn`, which clears it before each wait."""
         self._lease: Lease | None = None
         """The lease, once the block has been entered."""
+        self._request_leases: RequestLeases | None = None
+        """The leases of the web request that has entered the block, if any."""
         self._creating_process = forks.process
         """Identifies the process that created this object, as opposed to a fork of it."""
 
@@ -596,6 +605,9 @@ class Lock(Handle):
         self._scope.__enter__()
         self._stop_watching_session = lease._session.on_lost(self._scope.cancel)
         self._kernel.shutdown.leases.hold(self, self._label, lease._session)
+        self._request_leases = request_leases.get()
+        if self._request_leases is not None:
+            self._request_leases[lease] = current_activity.get()
         return lease
 
     async def __aexit__(
@@ -612,6 +624,9 @@ class Lock(Handle):
             return
 
         is_lost = bool(self._lease._loss_reason())
+        # A loss brings us here while an application in another thread is still inside its block.
+        if self._request_leases is not None and not (is_lost and self._request_leases[self._lease]):
+            del self._request_leases[self._lease]
         self._stop_watching_session()
         self._kernel.shutdown.leases.drop(self)
         self._unregister(self._lease._session)

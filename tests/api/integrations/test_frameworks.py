@@ -40,6 +40,7 @@ pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
 SETTINGS = microos.Settings.local()
 ABSENT = microos.remote("secret.take", returns=int)
+METHODS = ["POST", "PATCH", "PUT"]
 stock = microos.Service("stock")
 
 
@@ -78,6 +79,7 @@ CASES: dict[str, tuple[Any, int]] = {
     "full": (error_from_name("LimitError", "secret", "quota"), 500),
     "over_quota": (microos.LimitError("your plan allows three", reason="quota"), 413),
     "limited": (microos.OverloadedError("secret", reason="rate_limit", retry_after=1.2), 429),
+    "limited_below": (error_from_name("OverloadedError", "secret", "rate_limit"), 429),
     "shed": (microos.OverloadedError("secret", reason="shed"), 503),
     "shed_below": (microos.RemoteError("secret", reason="overloaded"), 503),
     "open": (microos.CircuitOpenError("secret", retry_after=15), 503),
@@ -210,6 +212,72 @@ def test_a_view_whose_error_becomes_a_response_frees_its_variables(
     assert get("/render").status_code == 422
 
     assert [each() for each in documents] == [None]
+
+
+def test_a_view_that_may_have_had_an_effect_invites_no_retry(stack: ExitStack) -> None:
+    starlette = Starlette()
+    install(starlette, settings=SETTINGS)
+    starlette.add_route("/{case}", lambda request: view(request.path_params["case"]), METHODS)
+    flask = Flask("shop")
+    flask.route("/<case>", methods=METHODS)(view)
+    extension(stack, settings=SETTINGS).init_app(flask)
+
+    for client in (stack.enter_context(TestClient(starlette)), flask.test_client()):
+        for case in ("shed", "shed_below", "open", "limited_below"):
+            for response in (client.post(f"/{case}"), client.patch(f"/{case}")):
+                assert response.status_code == CASES[case][1]
+                assert "Retry-After" not in response.headers
+                assert json.loads(response.text)["error"]["kind"] == "remote"
+        assert client.put("/shed").headers["Retry-After"] == "1"
+        assert client.post("/limited").headers["Retry-After"] == "2"  # The view's own decision.
+
+
+@pytest.mark.parametrize("extras", ["nothing", "middleware", "handler"])
+@pytest.mark.parametrize("path", ["/async", "/def"])
+def test_a_lock_that_a_dependency_has_lost_fails_the_request(
+    path: str, extras: str, stack: ExitStack
+) -> None:
+    app = FastAPI()
+    install(app, settings=SETTINGS)
+    if extras == "middleware":
+        app.add_middleware(CORSMiddleware)
+    elif extras == "handler":
+        app.add_exception_handler(microos.MicroosError, lambda *_: JSONResponse({}, 502))
+
+    async def hold(node: NodeDep) -> AsyncIterator[int]:
+        async with node.sync.lock("stock") as lease:
+            yield lease.token
+
+    def hold_in_thread(node: BlockingNodeDep) -> Iterator[int]:
+        with node.sync.lock("stock") as lease:
+            yield lease.token
+
+    def restock(node: BlockingNodeDep, loses: bool) -> None:
+        owner = node.sync.owner("stock")
+        assert owner is not None
+        if loses:
+            node.sync.force_release("stock", token=owner.token)
+
+    app.post("/async", dependencies=[Depends(hold)])(restock)
+    app.post("/def", dependencies=[Depends(hold_in_thread)])(restock)
+    client = stack.enter_context(TestClient(app, raise_server_exceptions=False))
+
+    statuses = [client.post(path, params={"loses": each}).status_code for each in (0, 1, 0)]
+
+    assert statuses == [200, 502, 200]
+
+
+def test_a_route_that_has_handled_the_loss_of_a_lock_may_succeed(stack: ExitStack) -> None:
+    app = FastAPI()
+    install(app, settings=SETTINGS)
+
+    @app.post("/")
+    def restock(node: BlockingNodeDep) -> str:
+        with pytest.raises(microos.LeaseLostError), node.sync.lock("stock") as lease:
+            node.sync.force_release("stock", token=lease.token)
+        return "handled"
+
+    assert stack.enter_context(TestClient(app)).post("/").json() == "handled"
 
 
 def test_health_endpoints_are_neither_counted_nor_listed_as_requests() -> None:

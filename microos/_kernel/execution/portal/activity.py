@@ -47,6 +47,11 @@ class Activity:
     def __exit__(self, *_: object) -> None:
         current_activity.reset(self._token)
 
+    @property
+    def is_running(self) -> bool:
+        """Whether any tracked function has yet to finish."""
+        return bool(self._running)
+
     async def wait_ended(self) -> None:
         """Wait until all tracked functions have finished, including any that are still queued."""
         while self._running:
