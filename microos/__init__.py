@@ -24,6 +24,7 @@ from microos._base.python.exports import export_lazily
 from microos.errors import (
     CircuitOpenError,
     ConflictError,
+    IncompleteBackupError,
     LeaseLostError,
     LimitError,
     MicroosError,
@@ -62,6 +63,7 @@ __all__ = [
     "CircuitOpenError",
     "ConflictError",
     "Event",
+    "IncompleteBackupError",
     "LeaseLostError",
     "LimitError",
     "MicroosError",

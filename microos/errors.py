@@ -11,6 +11,7 @@
     │   ├── UnauthorizedError     authentication or authorization failed
     │   ├── ConflictError         the value or document has changed since it was read
     │   └── LimitError            a size, count or quota limit was exceeded
+    │       └── IncompleteBackupError   the backup in `data` lacks something
     ├── RemoteError           the handler ran and failed; `__cause__` may say why
     ├── LeaseLostError        the lock was lost during its critical section
     ├── ProtocolError         a protocol violation
@@ -38,6 +39,7 @@ from typing import Any, Self, cast
 __all__ = [
     "CircuitOpenError",
     "ConflictError",
+    "IncompleteBackupError",
     "LeaseLostError",
     "LimitError",
     "LocalProtocolError",
@@ -332,6 +334,27 @@ class LimitError(RejectedError):
     """
 
     reason: str = "size"
+
+
+class IncompleteBackupError(LimitError):
+    """A backup lacks some durable data, such as events that didn't fit. The rest is in `data`.
+
+    `reason` is `incomplete`. Save `data` all the same, because it can be restored.
+
+    Example:
+        >>> try:
+        ...     data = await node.backup()
+        ... except microos.IncompleteBackupError as error:
+        ...     data = error.data
+    """
+
+    reason: str = "incomplete"
+
+    data: bytes = b""
+    """The contents of the backup file, which is marked as incomplete."""
+
+    lacks: tuple[str, ...] = ()
+    """A description of each kind of data that is missing."""
 
 
 class RemoteError(MicroosError):
