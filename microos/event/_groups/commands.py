@@ -129,7 +129,14 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     only_reserves: bool = False
     """Whether to create or check the group without joining it."""
     records_use: bool = False
-    """Whether to record when the group was used, and by which service. The joins of 0.6 didn't."""
+    """Whether to record when the group was used, and by which service. False in format 5."""
+    end: _Position | None = None
+    """The position of the newest event, after which the topics that this consumer adds begin.
+
+    Entries of format 6 and earlier lack it, and replay without holds or offsets for such topics.
+    """
+    uses_broker: bool = False
+    """Whether the application's topics are in an `EventBroker`."""
 
 
 class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -195,7 +202,7 @@ class ResolveDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class DiscardDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Skip a group's dead letters of one topic, including those that can no longer be listed."""
+    """Skip all of a group's dead letters of one topic."""
 
     group: _Name
     topic: _Text
@@ -227,6 +234,25 @@ class RemoveConsumers(msgspec.Struct, frozen=True, array_like=True, tag=10):
     sessions: Annotated[tuple[SessionId, ...], msgspec.Meta(max_length=limits.SESSIONS_MAX)]
 
 
+class CheckHolds(msgspec.Struct, frozen=True, array_like=True, tag=11):
+    """Advance the running time, and end the holds that nobody has used for too long."""
+
+
+class RecordLoss(msgspec.Struct, frozen=True, array_like=True, tag=12):
+    """Record that the log is about to remove events which a group hasn't finished with."""
+
+    group: _Name
+    bounds: tuple[_Position, _Position]
+    """The positions of the first and the last of them."""
+    count: _Count
+    time: _Time
+    """The current Unix time according to the leader."""
+    pending: Annotated[tuple[_Position, ...], msgspec.Meta(max_length=limits.EVENTS_PER_CHUNK)] = ()
+    """Those that the group's commits list as pending."""
+    dead_letters: dict[_Text, tuple[_Position, ...]] = {}
+    """Those that are its dead letters, in ascending order, by the topic of the original event."""
+
+
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of every successful command."""
 
@@ -237,11 +263,17 @@ class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     discarded: int = 0
     """The number of dead letters that a `DiscardDeadLetters` skipped."""
     replaced: str = ""
-    """The abandoned group that was deleted to make room for a new one."""
+    """The group that was deleted to make room for a new one, or to free its name."""
+    was_abandoned: bool = False
+    """Whether the group's hold had ended before this join."""
+    removed_patterns: tuple[str, ...] = ()
+    """The patterns that the group had before this join, and that its new ones don't cover."""
 
 
 OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters
 
 ConsumerCommand = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures
 
-Command = ConsumerCommand | OperatorCommand | DeleteGroup | RemoveConsumers
+LeaderCommand = RemoveConsumers | CheckHolds | RecordLoss
+
+Command = ConsumerCommand | OperatorCommand | LeaderCommand | DeleteGroup

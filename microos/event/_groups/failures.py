@@ -7,13 +7,23 @@ never changes an offset directly, because the partition's owner may be running t
     failing event  ─ retry, skip ─▶ `Intervention`, which the current or next owner carries out
     dead letter    ─ skip ─▶ skipped
                    └ retry ▶ retrying ─ republished ▶ retried
+
+The latest dead letters are listed with their state, so that recording one again doesn't undo its
+resolution. Of the older ones, we only keep the positions of those that are unresolved. Each of them
+is an event in the log, so the log's size limits their number.
 """
 
+import sys
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from heapq import merge
 from math import inf
 
 import msgspec
 
 from microos._base import limits
+from microos.errors import RemoteProtocolError
 from microos.event._groups.commands import (
     BrokerFailure,
     DeadLetterState,
@@ -24,6 +34,8 @@ from microos.event._groups.commands import (
     ReportFailures,
 )
 from microos.event._record import PARTITIONS
+
+_UNRESOLVED = ("unresolved", "retrying")
 
 
 class Intervention(msgspec.Struct, frozen=True, array_like=True):
@@ -37,6 +49,8 @@ class Intervention(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _UnlistedLetters(msgspec.Struct, array_like=True):
+    """All that format 6 and earlier knew of a topic's older dead letters."""
+
     first: int
     last: int
     count: int = 0
@@ -49,6 +63,9 @@ class FailuresSnapshot(msgspec.Struct, frozen=True, array_like=True):
     evicted_until: int = 0
     unlisted: tuple[tuple[str, _UnlistedLetters], ...] = ()
     in_broker: tuple[BrokerFailure, ...] = ()
+    older: dict[str, bytes] | None = None
+    """The positions as little-endian 64-bit integers. None in format 6 and earlier."""
+    older_retrying: tuple[int, ...] = ()
 
 
 class GroupFailures:
@@ -65,8 +82,14 @@ class GroupFailures:
         """The topic and state of the latest dead letters, by position."""
         self.evicted_until = state.evicted_until
         """The highest position that has been evicted from `letters`."""
+        self._older = {topic: _unpack(data) for topic, data in (state.older or {}).items()}
+        """The sorted positions of the unresolved dead letters that were evicted, by topic."""
+        self._older_retrying = set(state.older_retrying)
+        """Those among them that a retry has claimed."""
+        self.keeps_positions = state.older is not None
+        """False while entries of format 6 and earlier replay, which evict to `unlisted` instead."""
         self.unlisted = dict(state.unlisted)
-        """For each topic, the range of the dead letters that were evicted while unresolved."""
+        """For each topic, the range of the unresolved dead letters that such entries evicted."""
         self.in_broker = {each.error.position: each for each in state.in_broker}
         """The failing events in an `EventBroker`, by position."""
 
@@ -78,6 +101,10 @@ class GroupFailures:
             self.evicted_until,
             tuple(self.unlisted.items()),
             tuple(self.in_broker.values()),
+            {topic: _pack(each) for topic, each in self._older.items()}
+            if self.keeps_positions
+            else None,
+            tuple(sorted(self._older_retrying)),
         )
 
     def add_new(self, letters: tuple[NewDeadLetter, ...]) -> None:
@@ -131,70 +158,169 @@ class GroupFailures:
             if request is not None and attempts.get(event.position, inf) > request.attempts:
                 del self.interventions[event.position]
 
-    def unresolved(self, first: int) -> list[tuple[int, str]]:
-        """Return the positions and topics of the listed dead letters from position `first` on."""
+    # Dead letters.
+
+    def state(self, position: int, topic: str) -> DeadLetterState | None:
+        """Return a dead letter's state, or None if it is unrecorded or was resolved long ago."""
+        if position in self.letters:
+            return self.letters[position][1]
+        if self._is_older(position, topic):
+            return "retrying" if position in self._older_retrying else "unresolved"
+        unlisted = self.unlisted.get(topic)
+        if unlisted is not None and unlisted.first <= position <= unlisted.last:
+            return "unresolved"
+        return None
+
+    def _is_older(self, position: int, topic: str) -> bool:
+        positions = self._older.get(topic, ())
+        index = bisect_left(positions, position)
+        return index < len(positions) and positions[index] == position
+
+    def topic_of(self, position: int) -> str | None:
+        """Return the topic of the unresolved dead letter at a position, if there is one."""
+        if position in self.letters:
+            topic, state = self.letters[position]
+            return topic if state in _UNRESOLVED else None
+        return next((topic for topic in self._older if self._is_older(position, topic)), None)
+
+    def topics(self) -> set[str]:
+        """Return the topics that have unresolved dead letters."""
+        return {*self._older, *self.unlisted, *(topic for _, topic in self.latest(0))}
+
+    def latest(self, first: int) -> list[tuple[int, str]]:
+        """Like `unresolved`, but unsorted, and without those that have been evicted."""
         return [
             (position, topic)
             for position, (topic, state) in self.letters.items()
-            if position >= first and state in ("unresolved", "retrying")
+            if position >= first and state in _UNRESOLVED
         ]
+
+    def unresolved(self, first: int) -> Iterator[tuple[int, str]]:
+        """Return the positions and topics of the dead letters from `first` on, oldest first.
+
+        Later commands don't affect the iterator.
+        """
+
+        def with_topic(positions: Sequence[int], topic: str) -> Iterator[tuple[int, str]]:
+            return ((position, topic) for position in positions)
+
+        older = [
+            with_topic(positions[bisect_left(positions, first) :], topic)
+            for topic, positions in self._older.items()
+        ]
+        return merge(sorted(self.latest(first)), *older)
 
     def count(self, first: int) -> int:
         """Count the unresolved dead letters. A partly expired unlisted range counts in full."""
-        unlisted = sum(each.count for each in self.unlisted.values() if each.last >= first)
-        return len(self.unresolved(first)) + unlisted
+        return len(self.latest(first)) + self.count_older(first, self.evicted_until)
+
+    def count_older(self, first: int, last: int) -> int:
+        """Like `count`, for the evicted dead letters from position `first` to `last`."""
+        if first > last:
+            return 0
+        ranges = [each for each in self.unlisted.values() if each.first <= last]
+        return sum(each.count for each in ranges if each.last >= first) + sum(
+            bisect_right(each, last) - bisect_left(each, first) for each in self._older.values()
+        )
 
     def add(self, position: int, topic: str, state: DeadLetterState) -> None:
         """Record a dead letter, unless it is already known."""
+        if self._is_older(position, topic):
+            return
         self.letters.setdefault(position, (topic, state))
         if len(self.letters) > limits.DEAD_LETTERS_LISTED:
             self._evict_oldest_letter()
 
     def _evict_oldest_letter(self) -> None:
-        """Stop listing the oldest dead letter. If it is unresolved, it remains counted."""
         position = next(iter(self.letters))
         topic, state = self.letters.pop(position)
         self.evicted_until = max(self.evicted_until, position)
-        if state in ("unresolved", "retrying"):
-            old = self.unlisted.pop(topic, _UnlistedLetters(position, position))
-            self.unlisted[topic] = _UnlistedLetters(
-                min(old.first, position), max(old.last, position), old.count + 1
-            )
-            if len(self.unlisted) > limits.DEAD_LETTERS_LISTED:
-                del self.unlisted[next(iter(self.unlisted))]
+        if state not in _UNRESOLVED:
+            return
+        if self.keeps_positions:
+            positions = self._older.setdefault(topic, array("Q"))
+            positions.insert(bisect_left(positions, position), position)
+            if state == "retrying":
+                self._older_retrying.add(position)
+            return
+        old = self.unlisted.pop(topic, _UnlistedLetters(position, position))
+        self.unlisted[topic] = _UnlistedLetters(
+            min(old.first, position), max(old.last, position), old.count + 1
+        )
+        if len(self.unlisted) > limits.DEAD_LETTERS_LISTED:
+            del self.unlisted[next(iter(self.unlisted))]
 
-    def resolve(self, position: int, topic: str, state: DeadLetterState) -> bool:
-        """Change the state of a dead letter, and return whether its current state allows that."""
-        if position > self.evicted_until:
-            self.add(position, topic, "unresolved")  # Its consumer may not have committed yet.
-        if position in self.letters:
-            topic, before = self.letters[position]
-            is_resolved = before in ("retried", "skipped")
+    def resolve(
+        self, positions: Sequence[int], topic: str, state: DeadLetterState
+    ) -> tuple[int, ...]:
+        """Change the state of dead letters, and return those whose current state allows that."""
+        accepted = []
+        resolved_older: set[int] = set()
+        for position in positions:
+            if position > self.evicted_until:
+                self.add(position, topic, "unresolved")  # Its consumer may not have committed yet.
+            before = None if position in resolved_older else self.state(position, topic)
             may_be_republished = before == "retrying"
-            if is_resolved or (may_be_republished and state == "skipped"):
-                return False
-            self.letters[position] = topic, state
-            return True
-        return self._resolve_unlisted(position, topic, state)
+            if before not in _UNRESOLVED or (may_be_republished and state == "skipped"):
+                continue
 
-    def _resolve_unlisted(self, position: int, topic: str, state: DeadLetterState) -> bool:
-        # Only the range of these dead letters is known. It can shrink from the front as they are
-        # retried in order, but it can't record that a single one was skipped.
-        unlisted = self.unlisted.get(topic)
-        if unlisted is None or state == "skipped":
-            return False
-        if not unlisted.first <= position <= unlisted.last:
-            return False
-        if state == "retried":
-            unlisted.first = position + 1
-            unlisted.count = max(1, unlisted.count - 1)
-            if position == unlisted.last:
-                del self.unlisted[topic]
-        return True
+            if position in self.letters:
+                self.letters[position] = self.letters[position][0], state
+            elif self._is_older(position, topic):
+                self._older_retrying.discard(position)
+                if state == "retrying":
+                    self._older_retrying.add(position)
+                elif state != "unresolved":
+                    resolved_older.add(position)
+            elif state == "skipped":
+                continue  # An unlisted range can't record that a single one was skipped.
+            elif state == "retried":
+                self._shrink_unlisted(position, topic)
+            accepted.append(position)
+        self._remove_older(topic, resolved_older)
+        return tuple(accepted)
+
+    def _remove_older(self, topic: str, removed: set[int]) -> None:
+        """Forget some older dead letters, in one pass over those between the first and the last."""
+        if not removed:
+            return
+        positions = self._older[topic]
+        span = slice(bisect_left(positions, min(removed)), bisect_left(positions, max(removed) + 1))
+        positions[span] = array("Q", [each for each in positions[span] if each not in removed])
+        if not positions:
+            del self._older[topic]
+
+    def _shrink_unlisted(self, position: int, topic: str) -> None:
+        # Such dead letters are retried, or lost, in order, so their range shrinks from the front.
+        unlisted = self.unlisted[topic]
+        unlisted.first = position + 1
+        unlisted.count = max(1, unlisted.count - 1)
+        if position == unlisted.last:
+            del self.unlisted[topic]
 
     def discard(self, topic: str) -> None:
-        """Skip all of a topic's dead letters, except for listed ones that are being retried."""
+        """Skip all of a topic's dead letters, except for those that are being retried."""
         self.unlisted.pop(topic, None)
+        retrying = [each for each in sorted(self._older_retrying) if self._is_older(each, topic)]
+        self._older.pop(topic, None)
+        if retrying:
+            self._older[topic] = array("Q", retrying)
         for position, letter in self.letters.items():
             if letter == (topic, "unresolved"):
                 self.letters[position] = topic, "skipped"
+
+
+def _pack(positions: "array[int]") -> bytes:
+    if sys.byteorder == "big":
+        positions = array("Q", positions)
+        positions.byteswap()
+    return positions.tobytes()
+
+
+def _unpack(data: bytes) -> "array[int]":
+    if len(data) % 8:
+        raise RemoteProtocolError("malformed positions of dead letters")
+    positions = array("Q", data)
+    if sys.byteorder == "big":
+        positions.byteswap()
+    return positions

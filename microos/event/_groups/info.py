@@ -29,10 +29,21 @@ class GroupInfo(msgspec.Struct, frozen=True):
     stuck: int = 0
     """How many of the failing events have failed repeatedly, rather than just transiently."""
     dead_letters: int = 0
-    """The number of retained dead letters that have been neither retried nor skipped."""
+    """The number of dead letters that have been neither retried nor skipped."""
     service: str = ""
     """The service that created the group."""
     oldest: float = 0.0
     """When the oldest unhandled event was published, as Unix time, or 0 if there is none."""
     ejected: tuple[str, ...] = ()
     """The node name of each consumer that gets no events because it keeps failing."""
+    idle: float = 0.0
+    """Seconds for which the cluster has run while the group had no consumer, or 0 if it has one.
+
+    It may be up to ten minutes behind.
+    """
+    is_holding: bool = True
+    """Whether its unhandled events outlast the retention limits. A week of `idle` ends that."""
+    lost: int = 0
+    """How many unhandled events and dead letters the log has removed since the group's creation."""
+    lost_at: float = 0.0
+    """The Unix time of the latest such loss, or 0 if there has been none."""

@@ -7,7 +7,9 @@ from math import inf
 from typing import NamedTuple
 
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
-from microos.event._groups.state_machine import ConsumerGroup, GroupStateMachine
+from microos.event._groups.group import ConsumerGroup
+from microos.event._groups.offsets import TopicOffsets
+from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._reader import PageIterator, StoreReads
 from microos.event._record import StoredEvent, decode_record
 from microos.event._store import EventBroker, suppress_gap
@@ -17,10 +19,11 @@ LAG_MAX = 10_000
 
 
 class _CleanScan(NamedTuple):
-    """A position up to which a scan found no unhandled events for a group and its patterns."""
+    """A position up to which a scan found no unhandled events for a group."""
 
     group: ConsumerGroup
-    patterns: tuple[str, ...]
+    saved: list[TopicOffsets]
+    """The group replaces this list whenever its topics change, even if they change back."""
     position: int
 
 
@@ -100,18 +103,23 @@ class LagMeter:
         The scan stops after the page with which the count reaches `limit`.
         """
         is_handled = group.progress()
-        patterns = group.patterns  # They may change during the scan.
+        is_done = group.saved_test()
+        saved = group.saved  # The topics may change during the scan.
         pages = PageIterator(self._reads, group.event_filter(), after)
         total = 0
         oldest: StoredEvent | None = None
         async for page in pages:
-            unhandled = [stored for stored in page if not is_handled(stored.position, stored.key)]
+            unhandled = [
+                stored
+                for stored in page
+                if not (is_handled(stored.position, stored.key) or is_done(stored))
+            ]
             total += len(unhandled)
             if oldest is None and unhandled:
                 oldest = unhandled[0]
             # While everything so far is handled, the next scan can start here.
             if total == 0:
-                self._handled_until[name] = _CleanScan(group, patterns, pages.position)
+                self._handled_until[name] = _CleanScan(group, saved, pages.position)
             if total >= limit:
                 break
         return _Unhandled(total, oldest)
@@ -125,7 +133,7 @@ class LagMeter:
         # The offsets of idle partitions are rarely committed, so resume where the last scan ended,
         # unless the group has since been recreated or has changed its topics.
         scan = self._handled_until.get(name)
-        if scan is not None and scan.group is group and scan.patterns == group.patterns:
+        if scan is not None and scan.group is group and scan.saved is group.saved:
             return max(min(offsets), scan.position)
         return min(offsets)
 

@@ -45,8 +45,10 @@ Threads: node only.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import filterfalse
 from typing import NamedTuple
 
 import msgspec
@@ -74,6 +76,8 @@ from microos.event._groups.commands import (
 from microos.event._groups.delivery import ConsumerCore
 from microos.event._groups.dispatcher import Dispatcher, shorten_error
 from microos.event._groups.fitness import FitnessTracker
+from microos.event._groups.group import ConsumerGroup
+from microos.event._groups.offsets import lowest_offset
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._groups.subscriber import (
     COMMIT_INTERVAL,
@@ -88,7 +92,7 @@ from microos.event._log.follower import next_page
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import PARTITIONS, StoredEvent, decode_record
 from microos.event._store import EVICTED
-from microos.event._topic import PLATFORM_PREFIX, DurableSubscription
+from microos.event._topic import PLATFORM_PREFIX, DurableSubscription, matches_any
 
 
 class _LostMembership(NamedTuple):
@@ -122,6 +126,8 @@ class LogConsumer(GroupConsumer):
         # The read loop.
         self._filter = EventFilter(declared.patterns)
         """Selects the events to read. Joining replaces it with the group's own filter."""
+        self._is_done: Callable[[StoredEvent], bool] | None = None
+        """Finds the events to pass over, if a change of topics has rewound the group."""
         self._has_room = ResettableEvent()
         """Set when the core can take more events."""
         self._read_scope = trio.CancelScope()
@@ -256,8 +262,9 @@ class LogConsumer(GroupConsumer):
 
     async def _join(self, session: NodeSession) -> None:
         """Join the group, creating it if it doesn't exist."""
-        end = await self._store.end()
-        join = self._join_command(end)
+        name = self.declared.group
+        join = await self._join_command()
+        end = join.end or 0
         self._reported_fitness = join.fitness
         joined = await self._submit(session, join)
         self._log_replaced_group(joined)
@@ -266,8 +273,18 @@ class LogConsumer(GroupConsumer):
         if group is None or not self._is_listed(session):
             return  # The session has ended, or this node stalled and is leaving the group.
         self._filter = group.event_filter()
+        self._is_done = group.saved_test() if group.saved else None
         if joined.has_created:
             self._kernel.tasks.spawn(partial(self._log_new_group, join.position, end))
+        if joined.removed_patterns:
+            self._kernel.tasks.spawn(partial(self._log_left_behind, group, joined, end))
+        if joined.was_abandoned and group.loss.count:
+            advice = "the group had no consumer for a week, so it resumes with the retained events"
+            observe = self._kernel.runtime.observe
+            count = group.loss.count
+            log_event(
+                observe, "warning", "event.events_expired", group=name, count=count, advice=advice
+            )
 
     async def reserve_group(self) -> None:
         """Create the group without joining it, or raise the error that would reject a join."""
@@ -276,19 +293,22 @@ class LogConsumer(GroupConsumer):
         # Skip the write if the very same group exists already. A group that has reached its limit
         # of consumers would reject it, although we add none.
         if group is None or not group.is_push or (group.service, group.patterns) != wanted:
-            join = self._join_command(await self._store.end())
+            join = await self._join_command()
             command = msgspec.structs.replace(join, only_reserves=True)
             reserved = await self._kernel.log.execute(GroupStateMachine, command, timeout=TIMEOUT)
             self._log_replaced_group(reserved)
 
-    def _join_command(self, end: int) -> JoinGroup:
-        """Return the command to join the group, given the position of the newest event."""
+    async def _join_command(self) -> JoinGroup:
+        """Return the command to join the group."""
+        bounds = await self._store.search(EventFilter(), limit=0)
+        end = bounds.position
         declared = self.declared
         is_platform_only = all(each.startswith(PLATFORM_PREFIX) for each in declared.patterns)
         has_default_start = declared.start is None
 
-        # These say where the group starts if it is new. At 0, they precede every event.
-        position = 0
+        # These say where the group starts if it is new. The log may still have events that have
+        # expired, but only for the groups that hold them.
+        position = bounds.expired
         platform_after = 0
         since = 0.0
         if declared.start == "latest" or (has_default_start and is_platform_only):
@@ -310,10 +330,12 @@ class LogConsumer(GroupConsumer):
             fitness=self.fitness.current(),
             is_push=self.is_pushing,
             records_use=True,
+            end=end,
+            uses_broker=bool(self._kernel.settings.event.backend),
         )
 
     def _log_replaced_group(self, joined: GroupCommandApplied) -> None:
-        """Warn if an abandoned group was deleted to make room for ours."""
+        """Warn if an abandoned group, or a webhook's, was deleted for the sake of ours."""
         if joined.replaced:
             log_event(
                 self._kernel.runtime.observe,
@@ -325,23 +347,53 @@ class LogConsumer(GroupConsumer):
 
     async def _log_new_group(self, after: int, end: int) -> None:
         """Log that the group was created, with its number of events between two positions."""
-        backlog = 0
-        while after < end:
-            try:
-                page = await next_page(self._store, self._clock, after, self._filter, wait=0.0)
-            except MicroosError:
-                break
-            backlog += sum(stored.position <= end for stored in page.events)
-            if page.position <= after:
-                break
-            after = page.position
         log_event(
             self._kernel.runtime.observe,
             "info",
             "event.group_created",
             group=self.declared.group,
-            backlog=backlog,
+            backlog=await self._count(self._filter, after, end, lambda _: True),
         )
+
+    async def _log_left_behind(
+        self, group: ConsumerGroup, joined: GroupCommandApplied, end: int
+    ) -> None:
+        """Warn if the topics that this release has removed still had unhandled events."""
+        is_done = group.saved_test()
+        patterns = self.declared.patterns
+
+        def is_left(stored: StoredEvent) -> bool:
+            topic = decode_record(stored.record).topic
+            return not (is_done(stored) or matches_any(patterns, topic))
+
+        removed = EventFilter(joined.removed_patterns, platform_after=group.platform_after)
+        after = min(map(lowest_offset, group.saved[-1].progress))
+        if count := await self._count(removed, after, end, is_left):
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "event.backlog_skipped",
+                group=self.declared.group,
+                topics=", ".join(joined.removed_patterns),
+                count=count,
+                advice="the handler no longer has these topics; add them again to get the events",
+            )
+
+    async def _count(
+        self, event_filter: EventFilter, after: int, end: int, test: Callable[[StoredEvent], bool]
+    ) -> int:
+        """Count the events between two positions that pass a test, as far as they can be read."""
+        count = 0
+        while after < end:
+            try:
+                page = await next_page(self._store, self._clock, after, event_filter, wait=0.0)
+            except MicroosError:
+                break
+            count += sum(stored.position <= end and test(stored) for stored in page.events)
+            if page.position <= after:
+                break
+            after = page.position
+        return count
 
     def _on_rejected(self, error: RejectedError) -> None:
         """Keep the node from saying that it is ready and serving, while nobody gets its events."""
@@ -463,7 +515,8 @@ class LogConsumer(GroupConsumer):
 
             if page.evicted:
                 self.log_failure("", EVICTED)
-            for stored in page.events:
+            is_done = self._is_done
+            for stored in page.events if is_done is None else filterfalse(is_done, page.events):
                 core.offer(stored)
             core.read_until(page.position)
             dispatcher.dispatch()

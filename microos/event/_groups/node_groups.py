@@ -9,7 +9,8 @@ their groups by sending leave commands directly to the Raft leader, bypassing th
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 
 import trio
 
@@ -22,14 +23,22 @@ from microos.discovery._eligibility import Eligibility
 from microos.errors import (
     MicroosError,
 )
-from microos.event._groups.commands import RemoveConsumers
-from microos.event._groups.state_machine import GroupChanged, GroupStateMachine
+from microos.event._groups.commands import CheckHolds, RecordLoss, RemoveConsumers
+from microos.event._groups.state_machine import (
+    CHECK_INTERVAL,
+    GroupChanged,
+    GroupStateMachine,
+    HoldEnded,
+)
 from microos.event._groups.subscriber import RETRY_DELAY, TIMEOUT, ConsumerContext, GroupConsumer
 from microos.event._log.chunk import EventChunk
 from microos.event._record import (
     EventRecord,
+    StoredEvent,
+    decode_record,
 )
 from microos.event._store import EventStore
+from microos.event._topic import DEAD_LETTER_SUFFIX
 from microos.raft.composite import StateMachineRestored
 from microos.raft.diagnostics import BecameLeader
 
@@ -80,7 +89,11 @@ class ConsumerGroups:
             report_rejection=report_rejection,
         )
         kernel.telemetry.subscribe(BecameLeader, self._on_elected)
+        if not kernel.settings.client:
+            kernel.tasks.on_start(self._check_holds)
         self._is_watching = False
+        self._is_checking = False
+        """Whether this node is committing a `CheckHolds`, and so is the one to log its outcome."""
         self._expired_counter = Counter(
             "microos_events_expired",
             "Events deleted by the retention policy before a consumer group processed them.",
@@ -91,6 +104,17 @@ class ConsumerGroups:
     def _on_event(self, event: object) -> None:
         if isinstance(event, GroupChanged) and event.group not in self.state_machine.groups:
             self._expired_counter._remove(event.group)
+        if isinstance(event, HoldEnded) and self._is_checking:
+            log_event(
+                self.kernel.runtime.observe,
+                "warning",
+                "event.group_abandoned",
+                group=event.group,
+                advice=(
+                    "it has had no consumer for a week, so its unhandled events now expire; start "
+                    f"a consumer, or run `microos event delete-group {event.group}`"
+                ),
+            )
         for consumer in self.consumers:
             if isinstance(event, StateMachineRestored) or (
                 isinstance(event, GroupChanged) and event.group == consumer.declared.group
@@ -120,6 +144,18 @@ class ConsumerGroups:
                 await log.execute(GroupStateMachine, command, timeout=TIMEOUT)
             except MicroosError:
                 await clock.sleep(RETRY_DELAY)
+
+    async def _check_holds(self) -> None:
+        """While leading, tell the groups that time passes, which they only learn from commands."""
+        log = self.kernel.log
+        clock = self.kernel.runtime.clock
+        while True:
+            await clock.sleep_until(next_second(clock.now() + CHECK_INTERVAL))
+            if log.leads() and self.state_machine.needs_checks():
+                self._is_checking = True
+                with suppress(MicroosError):
+                    await log.execute(GroupStateMachine, CheckHolds(), timeout=TIMEOUT)
+                self._is_checking = False
 
     async def wait_joined(self) -> None:
         """Wait until every consumer on this node has joined its group, or is standing by."""
@@ -191,6 +227,52 @@ class ConsumerGroups:
                     else f"start a consumer, or run `microos event delete-group {name}`"
                 )
                 self.report_expired(name, count, advice)
+
+    async def record_losses(self, dropped: Iterable[StoredEvent]) -> None:
+        """Tell the groups which of their unfinished events the log is about to remove.
+
+        Args:
+            dropped: At most one chunk's worth of events, oldest first, whether finished or not.
+
+        Raises:
+            MicroosError: If a loss may not have been recorded. The events must then stay.
+        """
+        by_topic: dict[str, list[StoredEvent]] = {}
+        for stored in dropped:
+            by_topic.setdefault(decode_record(stored.record).topic, []).append(stored)
+
+        for name, hold in self.state_machine.holds().items():
+            await trio.lowlevel.checkpoint()  # Counting can take tens of milliseconds per group.
+            unhandled: list[int] = []
+            letters: dict[str, tuple[int, ...]] = {}
+            for topic in filter(hold.concerns, by_topic):
+                events = by_topic[topic]
+                unhandled += [each.position for each in events if hold.is_unhandled(topic, each)]
+                if own := [each.position for each in events if hold.is_dead_letter(topic, each)]:
+                    letters[topic.removesuffix(DEAD_LETTER_SUFFIX)] = tuple(own)
+            lost = set(unhandled).union(*letters.values())
+            group = self.state_machine.groups.get(name)
+            if not lost or group is None:
+                continue
+
+            pending = [event.position for each in group.offsets() for event in each.pending]
+            command = RecordLoss(
+                name,
+                bounds=(min(lost), max(lost)),
+                count=len(lost),
+                time=self.kernel.runtime.clock.wall(),
+                pending=tuple(sorted(lost.intersection(pending))),
+                dead_letters=letters,
+            )
+            is_repeated = command.bounds == group.loss.bounds
+            await self.kernel.log.execute(GroupStateMachine, command, timeout=TIMEOUT)
+            if not is_repeated:
+                advice = (
+                    "add consumers, or raise the size with `microos event retention --size`"
+                    if group.consumers
+                    else f"start a consumer, or run `microos event delete-group {name}`"
+                )
+                self.report_expired(name, len(lost), advice)
 
     def report_expired(self, group: str, count: int, advice: str) -> None:
         """Count and log events that were removed before a group had handled them."""

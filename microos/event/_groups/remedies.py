@@ -13,8 +13,9 @@ between two steps, the operator therefore sees it and retries it again.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 
 import msgspec
 
@@ -221,7 +222,11 @@ class EventFailures:
         ]
 
     async def first_position(self) -> int:
-        """Return a position below which all failing events and dead letters have expired."""
+        """Return a position below which the log has no events.
+
+        A group is told of the later events that it loses (`RecordLoss`). But it may still list
+        failures that expired under format 6, or whose events a restored backup didn't include.
+        """
         first = self._expired_before
         # As an optimization, search the log only if that may lower a count.
         if any(
@@ -260,6 +265,10 @@ class EventFailures:
                 dead_letters=self._state_machine.failures[name].count(first),
                 service=group.service,
                 ejected=group.ejected_nodes(),
+                idle=self._state_machine.idle_time(group) / 1e6,
+                is_holding=group.hold != "ended",
+                lost=group.loss.count,
+                lost_at=group.loss.time,
             )
             groups.append(info)
         return groups
@@ -277,12 +286,12 @@ class EventFailures:
         visible: list[_FoundFailure] = []
         size = 0
         page: dict[int, StoredEvent] = {}  # One read often serves several candidates.
-        for i, candidate in enumerate(candidates):
-            if len(visible) >= limit or size >= limits.RPC_BODY_MAX // 2:
-                break
+        following = list(islice(candidates, FETCH_SIZE))
+        while following and len(visible) < limit and size < limits.RPC_BODY_MAX // 2:
+            candidate = following.pop(0)
+            following += islice(candidates, 1)
             if candidate.position not in page:
-                following = candidates[i + 1 : i + FETCH_SIZE]
-                page = await self._read_page(patterns, candidate, following)
+                page = await self._read_page(patterns, candidate, following[: FETCH_SIZE - 1])
             failure = candidate.with_event(page.get(candidate.position), group)
             if all(may_see(self._access, topic) for topic in failure.possible_topics(patterns)):
                 visible.append(failure)
@@ -301,18 +310,19 @@ class EventFailures:
         require_read(self._access, group.patterns)
         return group.patterns
 
-    def _candidates(self, group: str, first: int, *, is_dead: bool) -> list[_FoundFailure]:
+    def _candidates(self, group: str, first: int, *, is_dead: bool) -> Iterator[_FoundFailure]:
         if is_dead:
-            letters = sorted(self._state_machine.failures[group].unresolved(first))
-            return [_FoundFailure(position, topic, is_dead=True) for position, topic in letters]
-        return [_describe_failing(event, error) for event, error in self._failing(group, first)]
+            letters = self._state_machine.failures[group].unresolved(first)
+            return (_FoundFailure(position, topic, is_dead=True) for position, topic in letters)
+        return (_describe_failing(event, error) for event, error in self._failing(group, first))
 
     def _failure_at(self, group: str, position: int) -> _FoundFailure | None:
         """Return a group's failing event or dead letter at a position, without reading it."""
         # `first=0` includes those that have expired, which can still be skipped.
         failing = self._candidates(group, first=0, is_dead=False)
-        dead = self._candidates(group, first=0, is_dead=True)
-        return next((each for each in failing + dead if each.position == position), None)
+        topic = self._state_machine.failures[group].topic_of(position)
+        letter = None if topic is None else _FoundFailure(position, topic, is_dead=True)
+        return next((each for each in failing if each.position == position), letter)
 
     async def _read_page(
         self, patterns: tuple[str, ...], failure: _FoundFailure, following: Sequence[_FoundFailure]
@@ -379,8 +389,8 @@ class EventFailures:
         if result.accepted:
             return True
         # A dead letter that can't be skipped although it is unresolved has been claimed by a retry.
-        unresolved = self._candidates(group, first=0, is_dead=True)
-        if any(each.position == position for each in unresolved):
+        failures = self._state_machine.failures.get(group)
+        if failures is not None and failures.topic_of(position) is not None:
             raise ConflictError(
                 f"dead letter {position:x} is being retried; if that retry was interrupted, "
                 f"finish it with `microos event retry {group} {position:x}`"
@@ -412,10 +422,9 @@ class EventFailures:
         self._require_group(group)
         failures = self._state_machine.failures[group]
         by = self.operator()
-        listed_topics = {topic for _, topic in failures.unresolved(first)}
         count = 0
         with MultiStepChange() as change:
-            for topic in sorted(listed_topics.union(failures.unlisted)):
+            for topic in sorted(failures.topics()):
                 if may_see(self._access, topic + DEAD_LETTER_SUFFIX):
                     command = DiscardDeadLetters(group, topic, first, by)
                     count += (await self._execute(command, timeout)).discarded

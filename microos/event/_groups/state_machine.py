@@ -25,27 +25,26 @@ groups and wildcards.
 A group outlives its consumers, because nothing tells a job that runs once a month from a service
 that has been retired. But an application that names a group after each of its pods would then
 use up all the room, and no new handler could ever start. So a new group that finds no room replaces
-the one that has been without consumers the longest, if that is at least `ABANDONED_AFTER`.
+the one that has been without consumers the longest, if that is at least `ABANDONED_AFTER`, and if
+it has no dead letters.
 
 This state machine never accesses the events themselves, so consumer groups work with any event
-store. Its commands are in `commands.py`, and `failures.py` tracks failed events.
+store. Its commands are in `commands.py`, and one group's state is in `group.py`. `failures.py`
+tracks failed events, `offsets.py` a change of topics, and `holds.py` what the log must keep.
 """
-
-from collections.abc import Callable
 
 import msgspec
 
 from microos._base import limits
 from microos._base.security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._base.types import SessionId, pack_position
-from microos.discovery._eligibility import Standing
 from microos.errors import ConflictError, LimitError, UnauthorizedError
 from microos.event._groups.assignment import ConsumerId, assign_partitions
 from microos.event._groups.commands import (
     CRASHES_MAX,
+    CheckHolds,
     Command,
     CommitOffsets,
-    ConsumerFitness,
     DeleteGroup,
     DiscardDeadLetters,
     FailedAttempt,
@@ -54,6 +53,7 @@ from microos.event._groups.commands import (
     LeaveGroup,
     OperatorCommand,
     PartitionProgress,
+    RecordLoss,
     RemoveConsumers,
     ReportFailures,
     ResolveDeadLetters,
@@ -62,7 +62,16 @@ from microos.event._groups.commands import (
     finished_attempts,
 )
 from microos.event._groups.failures import FailuresSnapshot, GroupFailures, Intervention
-from microos.event._log.chunk import ALL_PARTITIONS, EventChunk, EventFilter
+from microos.event._groups.group import (
+    ABANDONED_AFTER,
+    ConsumerGroup,
+    ConsumerState,
+    GroupLoss,
+    GroupPartition,
+    HoldState,
+)
+from microos.event._groups.holds import Hold, RunningClock
+from microos.event._groups.offsets import uncovered
 from microos.event._record import PARTITIONS
 from microos.event._topic import (
     wildcard_segments,
@@ -72,124 +81,26 @@ from microos.raft.state_machine import RoutineEntry, TypedStateMachine
 
 NUMBER = 4
 
-ABANDONED_AFTER = 7 * 86_400 * 1_000_000
-"""Microseconds of log time, which stands still while the nodes are stopped. Kafka waits as long."""
+CHECK_INTERVAL = 600.0
+"""Seconds between two `CheckHolds`, while any group waits for a consumer."""
+
+STANDBY_CHECKS = 6
+"""After this many checks without a sign of it, a release that stood by counts as rolled back."""
 
 _UNTIL_ACKNOWLEDGED = 1 << 32
 """An `Intervention.attempts` that no event can exceed."""
 
 
 class GroupChanged(msgspec.Struct, frozen=True):
-    """A group's consumers, partition assignment or interventions changed, or it was deleted."""
+    """A group was deleted, or something about it changed other than its offsets."""
 
     group: str
 
 
-class GroupPartition(msgspec.Struct, array_like=True):
-    """The progress and ownership of one partition in a consumer group."""
+class HoldEnded(msgspec.Struct, frozen=True):
+    """A group has had no consumer for so long that it no longer holds its unhandled events."""
 
-    progress: PartitionProgress
-    owner: ConsumerId | None = None
-    next: ConsumerId | None = None
-    """The consumer that takes over once the current owner has released the partition."""
-
-
-class _ConsumerState(msgspec.Struct, array_like=True):
-    node: str
-    reserved: str = ""
-    """Unused. It keeps the later fields at their positions in stored data."""
-    last_commit: int = 0
-    """The sequence number of the consumer's last offset commit."""
-    is_stopping: bool = False
-    fitness: ConsumerFitness = ConsumerFitness()
-    service: str = ""
-
-
-class ConsumerGroup(msgspec.Struct, array_like=True):
-    """The replicated state of one consumer group."""
-
-    patterns: tuple[str, ...]
-    """The topic patterns that all consumers share. Immutable while the group has consumers."""
-    consumers: list[tuple[ConsumerId, _ConsumerState]]
-    """The consumers, in the order in which they joined."""
-    partitions: list[GroupPartition]
-    platform_after: int = 0
-    """The group skips the events on platform topics up to this position."""
-    service: str = ""
-    """The service that created the group."""
-    reserved: bool = False
-    """Unused. It keeps the later fields at their positions in stored data."""
-    since: float = 0.0
-    """See `JoinGroup`."""
-    reserved_2: tuple[str, ...] = ()
-    """Unused. It keeps the later fields at their positions in stored data."""
-    reserved_3: bool = False
-    """Unused. It keeps the later fields at their positions in stored data."""
-    is_push: bool = False
-    """Whether its events go to registered instances instead of handlers."""
-    used_at: int = 0
-    """The log time at which a consumer last joined or left, or 0 if that wasn't recorded."""
-
-    def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
-        """Return a filter for this group's events, restricted to the `partitions` bit mask."""
-        return EventFilter(self.patterns, partitions, platform_after=self.platform_after)
-
-    def unhandled(self, chunk: EventChunk) -> int:
-        """Count the events in a chunk that this group hasn't handled. Cost: O(events)."""
-        _, last = chunk.bounds
-        behind = 0  # The bit mask of the partitions that may have unhandled events in the chunk.
-        for partition in self.partitions:
-            progress = partition.progress
-            if progress.pending or progress.lagging or progress.position < last:
-                behind |= 1 << progress.partition
-        if not behind:
-            return 0
-        is_handled = self.progress()
-        events = chunk.select(self.event_filter(behind), chunk.indexes(0))
-        return sum(1 for stored in events if not is_handled(stored.position, stored.key))
-
-    def progress(self) -> Callable[[int, int], bool]:
-        """Return a predicate that tests, by position and key hash, whether an event was handled.
-
-        Cost: O(unacknowledged events).
-        """
-        progress = [partition.progress for partition in self.partitions]
-        unacknowledged = {event.position for each in progress for event in each.pending}
-        lagging = {key: position for each in progress for key, position in each.lagging}
-
-        def is_handled(position: int, key: int) -> bool:
-            until = lagging.get(key, progress[key % PARTITIONS].position)
-            return position <= until and position not in unacknowledged
-
-        return is_handled
-
-    def staying(self) -> list[ConsumerId]:
-        """Return the consumers that aren't stopping."""
-        return [consumer for consumer, state in self.consumers if not state.is_stopping]
-
-    def has_consumer_of(self, service: str) -> bool:
-        return any(state.service == service for _, state in self.consumers)
-
-    def preferred(self) -> dict[ConsumerId, Standing]:
-        """Return the consumers that share the partitions, in the order in which they joined."""
-        staying = {each: state.fitness for each, state in self.consumers if not state.is_stopping}
-        standings = {each: fitness.standing for each, fitness in staying.items()}
-        best_rank = min((standing.rank for standing in standings.values()), default=0)
-        best = [each for each in staying if standings[each].rank == best_rank]
-        working = [each for each in best if not staying[each].is_failing]
-        # If most consumers fail, the cause is elsewhere, and the rest shouldn't get all the load.
-        chosen = working if 2 * len(working) >= len(best) else best
-        return {each: standings[each] for each in chosen}
-
-    def ejected_nodes(self) -> tuple[str, ...]:
-        """Return the node names of the failing consumers that others have taken over from."""
-        passed_over = set(self.staying()) - self.preferred().keys()
-        states = [state for each, state in self.consumers if each in passed_over]
-        return tuple([state.node for state in states if state.fitness.is_failing])
-
-    def consumer(self, consumer_id: ConsumerId) -> _ConsumerState | None:
-        """Return a consumer's state, or None if it isn't in the group. Cost: O(consumers)."""
-        return next((state for consumer, state in self.consumers if consumer == consumer_id), None)
+    group: str
 
 
 class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -197,6 +108,8 @@ class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     failures: dict[str, FailuresSnapshot] = {}
     audit: AuditSnapshot = AuditSnapshot()
     timed_since: int | None = None
+    clock: RunningClock | None = None
+    holds_version: int = 0
 
 
 def _is_named_after(group: str, service: str) -> bool:
@@ -210,9 +123,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     name = "consumer groups"
 
     def __init__(self) -> None:
-        # 0.6 didn't record `used_at`. Each member replays a different part of its log, so they
-        # would disagree if they filled it in. They all begin with the first join that 0.6 can't
-        # have sent, and this is the log time of that join.
+        # Format 5 has no `used_at`. Each member replays a different part of its log, so they would
+        # disagree if they filled it in. They all begin with the first join of a later format, and
+        # this is the log time of that join.
         self._timed_since: int | None
         self.load(_GroupSnapshot())
 
@@ -220,6 +133,18 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> GroupCommandApplied:
         """Apply one command from an open session. Cost: O(consumers in the group)."""
+        is_new_join = isinstance(command, JoinGroup) and command.end is not None
+        if self._clock is None and (is_new_join or isinstance(command, CheckHolds)):
+            # This is the first command of format 7, so every member changes its rules here.
+            self._clock = RunningClock(stamp.epoch, stamp.time)
+            for failures in self.failures.values():
+                failures.keeps_positions = True
+        if self._clock is not None:
+            self._clock.advance(stamp)
+
+        if isinstance(command, CheckHolds):
+            self._check_holds(events)
+            return GroupCommandApplied()
         if isinstance(command, RemoveConsumers):
             # The backup doesn't say that they crashed, so none of their events is a suspect.
             self._remove_sessions(command.sessions, stamp, events, crashed=False)
@@ -249,9 +174,14 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             case ResolveFailing():
                 return GroupCommandApplied(accepted=self._intervene(command, stamp, events))
             case ResolveDeadLetters():
+                events.append(GroupChanged(command.group))
                 return GroupCommandApplied(accepted=self._resolve_dead_letters(command, stamp))
             case DiscardDeadLetters():
+                events.append(GroupChanged(command.group))
                 return GroupCommandApplied(discarded=self._discard(command, stamp))
+            case RecordLoss():
+                self._record_loss(command)
+                return GroupCommandApplied()
 
     def _join(
         self, consumer: ConsumerId, body: JoinGroup, stamp: CommandStamp, events: list[object]
@@ -262,32 +192,101 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             self._check_wildcards(body)
         # A push group may have to give up the name. The join then creates a new group, so this
         # must precede the test for `is_new`.
-        self._reclaim_name(body, stamp, events)
+        has_reclaimed = self._reclaim_name(body, stamp, events)
 
         is_new = body.group not in self.groups
-        replaced = ""
+        replaced = body.group if has_reclaimed and body.end is not None else ""
         if is_new:
             if body.is_push:
                 self._check_group_quota(body)
-            replaced = self._make_room(body, stamp, events)
+            replaced = self._make_room(body, stamp, events) or replaced
             self._create(body)
         group = self.groups[body.group]
-        self._check_join(group, body)
+        self._check_owner(group, body)
+
+        # A release with other topics is ready as soon as it stands by, so its topics begin here
+        # even if the join is rejected below. Another service that clashes never gets ready.
+        may_take_over = body.is_push or not group.consumers or group.has_consumer_of(body.service)
+        if body.end is not None and may_take_over:
+            self.holds_version += group.expect_topics(body.patterns, body.end, self._now)
+        self._check_consumers(group, body)
         self._record_use(group, stamp)
+
+        was_abandoned = group.hold == "ended"
+        removed_patterns: tuple[str, ...] = ()
+        if body.end is not None:
+            hold: HoldState = "loose" if body.is_push or body.uses_broker else "firm"
+            self.holds_version += is_new or hold != group.hold
+            group.hold = hold
+            if not body.only_reserves and set(body.patterns) != set(group.patterns):
+                removed_patterns = uncovered(group.patterns, by=body.patterns)
+                group.change_topics(body.patterns, self._now)
+                self.holds_version += 1
 
         if not body.only_reserves:
             state = group.consumer(consumer)
             if state is None:  # A consumer may repeat its command.
-                state = _ConsumerState(body.node, service=body.service if body.records_use else "")
+                state = ConsumerState(body.node, service=body.service if body.records_use else "")
                 group.consumers.append((consumer, state))
             state.fitness = body.fitness
             group.patterns = body.patterns
             self._rebalance(body.group, events)
-        return GroupCommandApplied(has_created=is_new, replaced=replaced)
+        return GroupCommandApplied(
+            has_created=is_new,
+            replaced=replaced,
+            was_abandoned=was_abandoned,
+            removed_patterns=removed_patterns,
+        )
+
+    @property
+    def _now(self) -> int:
+        """The running time of the last command, which is 0 until there is one of format 7."""
+        return 0 if self._clock is None else self._clock.time
 
     def _record_use(self, group: ConsumerGroup, stamp: CommandStamp) -> None:
         if self._timed_since is not None:
             group.used_at = stamp.time
+        group.idle_since = self._now
+
+    def _check_holds(self, events: list[object]) -> None:
+        """End the holds of abandoned groups, and of the releases that have been rolled back."""
+        for name, group in self.groups.items():
+            if group.consumers and group.standbys:
+                # A consumer that stands by keeps trying to join, which resets its count. A webhook
+                # only shows itself when it registers, so we wait for it as long as for a group.
+                week = ABANDONED_AFTER / 1e6 / CHECK_INTERVAL
+                patience = week if group.is_push else STANDBY_CHECKS
+                for standby in group.standbys:
+                    standby.missed_checks += 1
+                waiting = [each for each in group.standbys if each.missed_checks <= patience]
+                if len(waiting) < len(group.standbys):
+                    group.standbys = waiting
+                    events.append(GroupChanged(name))
+            if group.hold != "ended" and self.idle_time(group) >= ABANDONED_AFTER:
+                group.hold = "ended"
+                events += [HoldEnded(name), GroupChanged(name)]
+
+    def _record_loss(self, body: RecordLoss) -> None:
+        """Count lost events, and stop listing them as failing events or dead letters."""
+        group = self.groups[body.group]
+        failures = self.failures[body.group]
+        # If the log fails to remove the events, it announces them again when it retries.
+        count = 0 if body.bounds == group.loss.bounds else body.count
+        group.loss = GroupLoss(group.loss.count + count, body.time, body.bounds)
+
+        for topic, positions in body.dead_letters.items():
+            # Unlike a skip, this transition is open to every unresolved dead letter.
+            failures.resolve(positions, topic, "retried")
+
+        # An owner still has its pending events in memory, or finds out that they have gone.
+        lost = set(body.pending)
+        for partition in group.partitions:
+            before = partition.progress
+            if lost and partition.owner is None:
+                pending = tuple([each for each in before.pending if each.position not in lost])
+                partition.progress = msgspec.structs.replace(before, pending=pending)
+                failures.update_errors(partition.progress, ())
+                failures.retire_interventions(before, partition.progress)
 
     def _make_room(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> str:
         """Delete an abandoned group if a new one needs its place, and return its name.
@@ -298,20 +297,28 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if len(self.groups) < limits.EVENT_GROUPS_MAX:
             return ""
 
-        # An upgrade stops every consumer. A group that has no `used_at` may therefore be expecting
-        # them back at any moment, so its wait begins with the upgrade.
-        timed_since = stamp.time if self._timed_since is None else self._timed_since
-        unused = [
-            (max(group.used_at, timed_since), name)
-            for name, group in self.groups.items()
-            if not group.consumers
-        ]
-        used_at, name = min(unused, default=(stamp.time, ""))
-        if stamp.time - used_at < ABANDONED_AFTER:
+        unused = {name: group for name, group in self.groups.items() if not group.consumers}
+        if body.end is not None:
+            now = self._now
+            exception = " or have dead letters"
+            candidates = [
+                (group.idle_since, name)
+                for name, group in unused.items()
+                if now - group.idle_since >= ABANDONED_AFTER and not self.failures[name].topics()
+            ]
+        else:
+            # The joins of format 6 go by log time. A group that has no `used_at` may be expecting
+            # its consumers back at any moment, so its wait begins with the upgrade to that format.
+            now = stamp.time
+            exception = ""
+            timed_since = now if self._timed_since is None else self._timed_since
+            candidates = [(max(group.used_at, timed_since), name) for name, group in unused.items()]
+        used_at, name = min(candidates, default=(now, ""))
+        if now - used_at < ABANDONED_AFTER:
             raise LimitError(
                 f"cannot create consumer group {body.group!r}: the limit of "
                 f"{limits.EVENT_GROUPS_MAX} groups has been reached, and all have had a consumer "
-                "within a week; delete unused groups with `microos event delete-group`",
+                f"within a week{exception}; delete unused groups with `microos event delete-group`",
                 reason="count",
             )
         self._delete(name, events)
@@ -332,13 +339,15 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             service=body.service,
             since=body.since,
             is_push=body.is_push,
+            created_after=body.end or 0,
         )
         self.groups[body.group] = group
-        self.failures[body.group] = GroupFailures(FailuresSnapshot())
+        failures = self.failures[body.group] = GroupFailures(FailuresSnapshot())
+        failures.keeps_positions = self._clock is not None
 
     @staticmethod
-    def _check_join(group: ConsumerGroup, body: JoinGroup) -> None:
-        """Raise an error if a group can't accept a consumer."""
+    def _check_owner(group: ConsumerGroup, body: JoinGroup) -> None:
+        """Raise `UnauthorizedError` if a consumer has no right to a group."""
         # Only handlers may share a group between services.
         if group.service != body.service and (group.is_push or body.is_push):
             raise UnauthorizedError(
@@ -351,6 +360,10 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 f"consumer group {body.group!r} cannot serve both handlers and registered "
                 "instances; use a different group name"
             )
+
+    @staticmethod
+    def _check_consumers(group: ConsumerGroup, body: JoinGroup) -> None:
+        """Raise an error if a group's current consumers must stop before another can join."""
         # Pushers leave by themselves once a registration has changed their topics.
         has_fixed_topics = group.consumers and not body.only_reserves
         if has_fixed_topics and set(group.patterns) != set(body.patterns):
@@ -370,23 +383,25 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 reason="count",
             )
 
-    def _reclaim_name(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> None:
+    def _reclaim_name(self, body: JoinGroup, stamp: CommandStamp, events: list[object]) -> bool:
         """Delete another service's push group if its name belongs to the joining service.
 
         An account could otherwise block a service's handlers by taking their group's name first.
+        Return whether a group was deleted.
         """
         name = body.group
         group = self.groups.get(name)
         if group is None or not group.is_push:
-            return
+            return False
         if _is_named_after(name, group.service) or not _is_named_after(name, body.service):
-            return
+            return False
         details = f"from the service {group.service}"
         # Any consumers notice that the group has gone, and try to rejoin.
         del self.groups[name]
         del self.failures[name]
         events.append(GroupChanged(name))
         self._audit_join(body, "reclaim group", name, details, stamp)
+        return True
 
     def _audit_join(
         self, body: JoinGroup, action: str, name: str, details: str, stamp: CommandStamp
@@ -510,7 +525,10 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         self, body: ResolveDeadLetters, stamp: CommandStamp
     ) -> tuple[int, ...]:
         failures = self.failures[body.group]
-        accepted = tuple(p for p in body.positions if failures.resolve(p, body.topic, body.state))
+        is_unknown = any(failures.state(each, body.topic) is None for each in body.positions)
+        accepted = failures.resolve(body.positions, body.topic, body.state)
+        if accepted and is_unknown and self._clock is not None:
+            self.holds_version += 1  # A retry has taken up a dead letter that nobody had recorded.
         # A retry is audited before its events are republished, which a crash might prevent later.
         if accepted and body.state in ("retrying", "skipped"):
             action = "skip dead letter" if body.state == "skipped" else "retry dead letter"
@@ -557,6 +575,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         Cost: O(groups + consumers).
         """
         events: list[object] = []
+        if self._clock is not None:
+            self._clock.advance(stamp)
         self._remove_sessions(sessions, stamp, events, crashed=True)
         return tuple(events)
 
@@ -643,6 +663,21 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             return {}
         return {n: state for n, state in enumerate(group.partitions) if state.owner == consumer}
 
+    def holds(self) -> dict[str, Hold]:
+        """Return what each group needs of the log. Cost: O(groups + unacknowledged events)."""
+        return {name: Hold(name, group, self.failures[name]) for name, group in self.groups.items()}
+
+    def idle_time(self, group: ConsumerGroup) -> int:
+        """Return for how many microseconds of running time a group has had no consumer."""
+        return 0 if group.consumers else self._now - group.idle_since
+
+    def needs_checks(self) -> bool:
+        """Return whether some hold will end unless a consumer joins."""
+        return any(
+            group.standbys if group.consumers else group.hold != "ended"
+            for group in self.groups.values()
+        )
+
     def sessions(self) -> set[SessionId]:
         """Return the sessions of all groups' consumers."""
         groups = self.groups.values()
@@ -678,11 +713,21 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
     def dump(self) -> _GroupSnapshot:
         failures = {name: each.dump() for name, each in self.failures.items()}
-        return _GroupSnapshot(self.groups, failures, self.audit.snapshot(), self._timed_since)
+        return _GroupSnapshot(
+            self.groups,
+            failures,
+            self.audit.snapshot(),
+            self._timed_since,
+            self._clock,
+            self.holds_version,
+        )
 
     def load(self, state: _GroupSnapshot) -> None:
         self.audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
         self._timed_since = state.timed_since
+        self._clock: RunningClock | None = state.clock
+        self.holds_version: int = state.holds_version
+        """Rises whenever a group may come to need an event that no earlier `Hold` has claimed."""
         self.groups: dict[str, ConsumerGroup] = dict(state.groups)
         self.failures = {
             name: GroupFailures(state.failures.get(name, FailuresSnapshot()))

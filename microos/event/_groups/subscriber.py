@@ -85,7 +85,8 @@ from microos.event._groups.delivery import ConsumerCore
 from microos.event._groups.dispatcher import Dispatcher
 from microos.event._groups.failures import Intervention
 from microos.event._groups.fitness import FitnessTracker
-from microos.event._groups.state_machine import ConsumerGroup, GroupStateMachine
+from microos.event._groups.group import ConsumerGroup
+from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import EventRecord, StoredEvent
 from microos.event._store import EventStore

@@ -1,0 +1,220 @@
+"""The replicated state of one consumer group, which `state_machine.py` changes."""
+
+from collections.abc import Callable
+from typing import Literal
+
+import msgspec
+
+from microos.discovery._eligibility import Standing
+from microos.event._groups.assignment import ConsumerId
+from microos.event._groups.commands import ConsumerFitness, PartitionProgress
+from microos.event._groups.offsets import (
+    SavedOffsets,
+    TopicOffsets,
+    handled_test,
+    has_passed,
+    rewound,
+    uncovered,
+    with_added,
+    with_former,
+)
+from microos.event._log.chunk import ALL_PARTITIONS, EventChunk, EventFilter
+from microos.event._record import StoredEvent, decode_record
+from microos.event._topic import is_broker_topic, matches_any
+
+ABANDONED_AFTER = 7 * 86_400 * 1_000_000
+"""Microseconds of running time without a consumer that end a group's hold. Kafka waits as long."""
+
+STANDBYS_MAX = 4
+"""For how many different sets of topics a group keeps track of consumers that stand by."""
+
+HoldState = Literal["loose", "firm", "ended"]
+"""How a group holds its unfinished events. `holds.py` has the transitions."""
+
+
+class Standby(msgspec.Struct, array_like=True):
+    """The topics of a release that waits for the group's current consumers to stop."""
+
+    patterns: tuple[str, ...]
+    missed_checks: int = 0
+    """How many `CheckHolds` have found other consumers at work since it last tried to join."""
+
+
+class GroupLoss(msgspec.Struct, frozen=True, array_like=True):
+    """The events and dead letters that were removed before a group had finished with them."""
+
+    count: int = 0
+    time: float = 0.0
+    bounds: tuple[int, int] = (0, 0)
+    """`time` and `bounds` are those of the latest `RecordLoss`."""
+
+
+class GroupPartition(msgspec.Struct, array_like=True):
+    """The progress and ownership of one partition in a consumer group."""
+
+    progress: PartitionProgress
+    owner: ConsumerId | None = None
+    next: ConsumerId | None = None
+    """The consumer that takes over once the current owner has released the partition."""
+
+
+class ConsumerState(msgspec.Struct, array_like=True):
+    node: str
+    reserved: str = ""
+    """Unused. It keeps the later fields at their positions in stored data."""
+    last_commit: int = 0
+    """The sequence number of the consumer's last offset commit."""
+    is_stopping: bool = False
+    fitness: ConsumerFitness = ConsumerFitness()
+    service: str = ""
+
+
+class ConsumerGroup(msgspec.Struct, array_like=True):
+    """The replicated state of one consumer group."""
+
+    patterns: tuple[str, ...]
+    """The topic patterns that all consumers share. Immutable while the group has consumers."""
+    consumers: list[tuple[ConsumerId, ConsumerState]]
+    """The consumers, in the order in which they joined."""
+    partitions: list[GroupPartition]
+    platform_after: int = 0
+    """The group skips the events on platform topics up to this position."""
+    service: str = ""
+    """The service that created the group."""
+    reserved: bool = False
+    """Unused. It keeps the later fields at their positions in stored data."""
+    since: float = 0.0
+    """See `JoinGroup`."""
+    reserved_2: tuple[str, ...] = ()
+    """Unused. It keeps the later fields at their positions in stored data."""
+    reserved_3: bool = False
+    """Unused. It keeps the later fields at their positions in stored data."""
+    is_push: bool = False
+    """Whether its events go to registered instances instead of handlers."""
+    used_at: int = 0
+    """The log time at which a consumer last joined or left, or 0 if that wasn't recorded.
+
+    Only the joins of format 6 read it. A restore can make log time jump, so `idle_since` is better.
+    """
+    hold: HoldState = "loose"
+    """The default is for the groups of format 6 and earlier, until a consumer joins."""
+    idle_since: int = 0
+    """The running time at which a consumer last joined or left."""
+    created_after: int = 0
+    """The position of the newest event when it was created. Earlier dead letters aren't its own."""
+    saved: list[TopicOffsets] = []
+    """Oldest first. It stays empty until a release changes the topics."""
+    standbys: list[Standby] = []
+    loss: GroupLoss = GroupLoss()
+
+    def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
+        """Return a filter for this group's events, restricted to the `partitions` bit mask."""
+        return EventFilter(self.patterns, partitions, platform_after=self.platform_after)
+
+    def unhandled(self, chunk: EventChunk) -> int:
+        """Count the events in a chunk that this group hasn't handled. Cost: O(events)."""
+        _, last = chunk.bounds
+        behind = 0  # The bit mask of the partitions that may have unhandled events in the chunk.
+        for partition in self.partitions:
+            progress = partition.progress
+            if progress.pending or progress.lagging or progress.position < last:
+                behind |= 1 << progress.partition
+        if not behind:
+            return 0
+        is_handled = self.progress()
+        events = chunk.select(self.event_filter(behind), chunk.indexes(0))
+        return sum(1 for stored in events if not is_handled(stored.position, stored.key))
+
+    def progress(self) -> Callable[[int, int], bool]:
+        """Return a predicate that tests, by position and key hash, whether an offset covers it.
+
+        Cost: O(unacknowledged events).
+        """
+        return handled_test(self.offsets())
+
+    def offsets(self) -> list[PartitionProgress]:
+        return [partition.progress for partition in self.partitions]
+
+    def saved_test(self) -> Callable[[StoredEvent], bool]:
+        """Return a predicate for the events that need no handling, whatever the offsets say."""
+        saved = SavedOffsets(self.saved)
+
+        def is_covered(stored: StoredEvent) -> bool:
+            if stored.position > saved.until:
+                return False  # Only an optimization.
+            return saved.covers(decode_record(stored.record).topic, stored.position, stored.key)
+
+        return is_covered
+
+    def wanted_patterns(self) -> tuple[str, ...]:
+        """Return the group's patterns, and those of the releases that stand by."""
+        return (*self.patterns, *(pattern for each in self.standbys for pattern in each.patterns))
+
+    def refuses(self, topic: str) -> bool:
+        """Return whether new events on a topic are rejected while this group's share is full."""
+        is_application_topic = is_broker_topic(topic)  # Neither the platform's nor dead letters.
+        is_firm = self.hold == "firm" and is_application_topic
+        return is_firm and matches_any(self.wanted_patterns(), topic)
+
+    def expect_topics(self, patterns: tuple[str, ...], end: int, now: int) -> bool:
+        """Keep the events after position `end` for a release that has other topics.
+
+        Return whether the group may now need events that it didn't before.
+        """
+        if not uncovered(patterns, by=self.patterns):
+            return False
+        for standby in self.standbys:
+            if set(standby.patterns) == set(patterns):
+                standby.missed_checks = 0
+                return False
+
+        # A topic that was removed long ago begins anew, instead of replaying a day of events.
+        wanted = self.wanted_patterns()
+        offsets = self.offsets()
+        self.saved = [
+            entry
+            for entry in self.saved
+            if now - entry.saved_at < ABANDONED_AFTER
+            or not has_passed(offsets, entry)
+            or uncovered(entry.patterns, by=wanted) != uncovered(entry.patterns, by=self.patterns)
+        ]
+        self.saved = with_added(self.saved, self.patterns, patterns, end, now)
+        self.standbys = [*self.standbys, Standby(patterns)][-STANDBYS_MAX:]
+        return True
+
+    def change_topics(self, patterns: tuple[str, ...], now: int) -> None:
+        """Switch to the topics that `expect_topics` has been told of. There is no consumer."""
+        offsets = self.offsets()
+        for progress in rewound(self.saved, self.patterns, patterns, offsets):
+            self.partitions[progress.partition].progress = progress
+        self.saved = with_former(self.saved, self.patterns, offsets, now)
+        self.standbys = [each for each in self.standbys if uncovered(each.patterns, by=patterns)]
+        self.patterns = patterns
+
+    def staying(self) -> list[ConsumerId]:
+        """Return the consumers that aren't stopping."""
+        return [consumer for consumer, state in self.consumers if not state.is_stopping]
+
+    def has_consumer_of(self, service: str) -> bool:
+        return any(state.service == service for _, state in self.consumers)
+
+    def preferred(self) -> dict[ConsumerId, Standing]:
+        """Return the consumers that share the partitions, in the order in which they joined."""
+        staying = {each: state.fitness for each, state in self.consumers if not state.is_stopping}
+        standings = {each: fitness.standing for each, fitness in staying.items()}
+        best_rank = min((standing.rank for standing in standings.values()), default=0)
+        best = [each for each in staying if standings[each].rank == best_rank]
+        working = [each for each in best if not staying[each].is_failing]
+        # If most consumers fail, the cause is elsewhere, and the rest shouldn't get all the load.
+        chosen = working if 2 * len(working) >= len(best) else best
+        return {each: standings[each] for each in chosen}
+
+    def ejected_nodes(self) -> tuple[str, ...]:
+        """Return the node names of the failing consumers that others have taken over from."""
+        passed_over = set(self.staying()) - self.preferred().keys()
+        states = [state for each, state in self.consumers if each in passed_over]
+        return tuple([state.node for state in states if state.fitness.is_failing])
+
+    def consumer(self, consumer_id: ConsumerId) -> ConsumerState | None:
+        """Return a consumer's state, or None if it isn't in the group. Cost: O(consumers)."""
+        return next((state for consumer, state in self.consumers if consumer == consumer_id), None)
