@@ -203,6 +203,7 @@ async def open_caller(stack: AsyncExitStack, *, is_protected: bool) -> Callable[
         return data
 
     settings = microos.Settings.local(secret=format_key(KEY), cluster=f"bench-{is_protected}")
+    settings = settings.replace(kv={"require_data_dir": False})  # The accounts needn't outlive us.
     callee = await stack.enter_async_context(microos.aio.open(bench, settings=settings))
     await callee.wait_ready()
     settings = settings.replace(client=True)

@@ -110,9 +110,9 @@ async def serve(works: dict[str, Work]) -> None:
 
 
 async def table(kind: str, url: str) -> None:
-    async with microos.aio.open(
-        microos.Service("bench"), settings=microos.Settings.local()
-    ) as node:
+    # The relayed events stay in memory, so that their fsyncs don't compete with the database's.
+    settings = microos.Settings.local(kv={"require_data_dir": False})
+    async with microos.aio.open(microos.Service("bench"), settings=settings) as node:
         await node.wait_ready(60.0)
         await node.db.serve("bench", url, threads=CONNECTIONS)
         orders, ids = node.db.table("orders", Order, database="bench"), count()

@@ -145,7 +145,8 @@ class Accounts(Handle):
         Raises:
             ConflictError: If the name is taken (`exists`).
             UnauthorizedError: If this process's account lacks one of those scopes.
-            RejectedError: If the secret is easy to guess (`weak_password`).
+            RejectedError: If the secret is easy to guess (`weak_password`), or the voters have no
+                data directory (`no_data_dir`).
             ValueError: If an argument is invalid, which includes such a secret.
         """
         account = with_checked_properties(

@@ -330,7 +330,8 @@ class Config(Handle):
             ConflictError: If the document is not at `if_version`.
             LimitError: If the document would become too large.
             RejectedError: If the path passes through a value that is not a map, if `secret` is set
-                but the cluster has no secret, or if a secret would be replaced by plaintext.
+                but the cluster has no secret, if a secret would be replaced by plaintext, or if
+                the voters have no data directory (`no_data_dir`).
             NoQuorumError: If a quorum of voters didn't respond. Nothing was changed.
             UncertainError: If the change may or may not have been applied.
             OverloadedError: If the Raft log was still backlogged when the timeout expired.

@@ -109,6 +109,6 @@ def check_storage(**options: Any) -> list[checks.CheckMessage]:
         return []  # `check_settings` reports it.
     if settings.data_dir or settings.seeds or settings.node:
         return []
-    problem = "there is no data directory, so a restart loses the queued tasks and the sessions"
+    problem = "there is no data directory, so tasks are refused, and a restart loses the sessions"
     hint = 'Set MICROOS = {"DATA_DIR": "/var/lib/mysite"}, or the variable MICROOS_DATA_DIR.'
     return [checks.Warning(problem, hint, id="microos.W002")]

@@ -29,7 +29,7 @@ FIXED = {
     "backend": "external engines can't be simulated; they are tested against real servers",
     "backends": "like `backend`",
     "mirror": "it only affects a sole member, for which tests/unit/kv/memory has scenarios",
-    "require_data_dir": "only checks the deployment when a durable bucket is written",
+    "require_data_dir": "only checks the deployment when something durable is written",
     "observer": "set by `DirectorySharing`, in the runs in which workers share a directory",
     "transfer_rate": "lowered by `draw`, for rollouts only",
     "uncommitted_bytes_max": "reached only with entries of megabytes",

@@ -7,6 +7,9 @@ A block that calls `asyncio.run` is a standalone script. Other Python blocks run
 that the page has declared so far, and the page's shell commands connect to it. A `text` block is
 the expected output of the preceding block, with `...` as a wildcard.
 
+That node only has a data directory if the page tells its reader to export `MICROOS_DATA_DIR`. No
+test runner is involved, so a page that stores tasks, events or config without one fails.
+
 Pages that install the same packages share this process, because starting one per page would take
 longer than the code itself.
 """
@@ -43,6 +46,8 @@ COMMAND = re.compile(
 )
 """A `microos` command, whose output may be assigned to an environment variable."""
 
+DATA_DIR = re.compile(r"export MICROOS_DATA_DIR=([\w-]+)")
+
 TIME = re.compile(r"\d\d:\d\d:\d\d\.\d+")
 LOG = Path("log")
 """The file that this process's stderr is redirected to."""
@@ -61,6 +66,7 @@ class Page:
 
     def __init__(self, text: str, loop: asyncio.Runner, stack: ExitStack) -> None:
         self._blocks = [*BLOCK.findall(text), ("", "")]
+        self._data_dir = DATA_DIR.search(text)
         self._loop = loop
         self._stack = stack
         self._node = ExitStack()
@@ -111,6 +117,8 @@ class Page:
         if "node" in self._names and services == self._services:
             return
         self._node.close()
+        if self._data_dir is not None:
+            os.environ["MICROOS_DATA_DIR"] = self._data_dir[1]
         block = microos.aio.open(*services)
         node = self._loop.run(block.__aenter__())
         self._node.callback(lambda: self._loop.run(block.__aexit__(None, None, None)))
@@ -120,7 +128,7 @@ class Page:
 
     def _run_command(self, line: str) -> None:
         """Run a shell command, retrying while the cluster isn't ready for it."""
-        if line.startswith("pip "):
+        if line.startswith("pip ") or DATA_DIR.fullmatch(line):
             return
         operation = COMMAND.fullmatch(line)
         end = time.monotonic() + TIMEOUT
@@ -132,6 +140,7 @@ class Page:
             assert error is None, (line, error)
         elif line.endswith("&"):
             joining = {**os.environ, "MICROOS_SEEDS": self._address}
+            joining.pop("MICROOS_DATA_DIR", None)  # Our node is using it.
             command = ["bash", "-c", f"exec {line.removesuffix('&')} >&2"]
             process = subprocess.Popen(command, env=joining)
             self._stack.callback(process.wait)

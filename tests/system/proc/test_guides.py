@@ -325,13 +325,7 @@ def test_the_tests_of_the_guide_pass(folder: Folder) -> None:
 SHOP = """\
 ```sh
 export MICROOS_SECRET="$(microos keygen)"
-```
-```python
-import asyncio
-import os
-
-os.environ["MICROOS_KV__REQUIRE_DATA_DIR"] = "false"
-asyncio.run(asyncio.sleep(0))  # This makes the block a script, which runs before the node opens.
+export MICROOS_DATA_DIR=data
 ```
 ```python
 from shop.orders import service as orders
