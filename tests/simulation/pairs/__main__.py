@@ -6,7 +6,7 @@ import argparse
 import sys
 from functools import partial
 
-from tests.simulation.pairs.cases import run
+from tests.simulation.pairs.cases import run, with_topology
 from tests.simulation.pairs.known import DEFECTS
 from tests.support.pairs.defects import is_known
 
@@ -16,7 +16,7 @@ parser.add_argument("--seed", type=int, default=0)
 arguments = parser.parse_args()
 
 # The judge doesn't wait for known problems to go, here as in the test that is being replayed.
-is_known_here = partial(is_known, DEFECTS, arguments.circumstances)
+is_known_here = partial(is_known, DEFECTS, with_topology(arguments.circumstances))
 problems = run(arguments.circumstances, arguments.seed, is_known=is_known_here)
 
 for problem in problems:

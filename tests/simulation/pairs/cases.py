@@ -20,15 +20,17 @@ from tests.simulation.pairs.circumstances import (
     EXCLUDED_PAIRS,
     MONTH,
     OLD_LIMITS,
-    OLD_SETTINGS,
+    SETTINGS,
     SETUPS,
     TOPOLOGIES,
     World,
 )
 from tests.simulation.pairs.sites import RECOVERY, OperatorError, Site, release
+from tests.support.pairs.balance import Problem
 from tests.support.pairs.books import ENDPOINTS
-from tests.support.pairs.judge import Problem, judge
-from tests.support.pairs.outside import PROVIDERS
+from tests.support.pairs.journal import SIMULATED
+from tests.support.pairs.judge import judge
+from tests.support.pairs.outside import MAIL_SERVERS, PROVIDERS
 from tests.support.pairs.shop import REMINDER_DELAY
 from tests.support.shared_database import SERVERS
 
@@ -38,28 +40,66 @@ VISITOR_INTERVAL = 0.6
 PATIENCE = 900.0
 """Seconds that the books get to balance, which is longer than any finding lingers."""
 
-EVENT_PAIRS = list(combinations(EVENTS, 2))
+
+def _pairs(names: Collection[str]) -> set[frozenset[str]]:
+    return set(map(frozenset, combinations(names, 2)))
+
+
+def _event_groups() -> list[tuple[str, ...]]:
+    """Return groups of three events, among which each pair of events occurs.
+
+    A third event makes a case half as long again, but lets it cover three pairs instead of one.
+    """
+
+    # The greedy search takes each time the group with the most new pairs. Its result depends on
+    # the order of the candidates, so we keep the best of a few.
+    def search(attempt: int) -> list[tuple[str, ...]]:
+        candidates = {each: _pairs(each) for each in combinations(EVENTS, 3)}
+        order = Random(attempt).sample(list(candidates), len(candidates))
+        uncovered = _pairs(EVENTS)
+        groups: list[tuple[str, ...]] = []
+        for new_pairs in (3, 2, 1):
+            for group in order:
+                if len(candidates[group] & uncovered) >= new_pairs:
+                    groups.append(group)
+                    uncovered -= candidates[group]
+        return groups
+
+    return sorted(min(map(search, range(5)), key=len))
+
+
+EVENT_GROUPS = _event_groups()
 
 
 @cache
-def _setup_rows() -> list[list[str]]:
-    """Return a few combinations of setups, among which each pair of setups occurs."""
-    rows = AllPairs([TOPOLOGIES, *[("", name) for name in SETUPS]])
-    return [[name for name in row if name] for row in rows]
+def cases_for(seed: int) -> dict[tuple[str, ...], list[str]]:
+    """Return each group of events with its setups, so that every two circumstances meet.
 
-
-def case_for(events: tuple[str, str], seed: int) -> list[str]:
-    """Return two events with their setups.
-
-    An event's partners get the rows in turn, so that it meets every setup with any seed. Which
-    setups a given pair of events meets changes from night to night.
+    Which setups a given group meets changes from night to night.
     """
-    rows = _setup_rows()
-    first = seed + sum(map(list(EVENTS).index, events))
-    cases = ([*rows[(first + skipped) % len(rows)], *events] for skipped in range(len(rows)))
-    return next(
-        case for case in cases if not any(set(pair) <= set(case) for pair in EXCLUDED_PAIRS)
-    )
+    rows = AllPairs([TOPOLOGIES, *[("", name) for name in SETUPS]])
+    setups = [[name for name in row if name] for row in rows]
+    excluded = set(map(frozenset, EXCLUDED_PAIRS))
+    wanted = _pairs([*TOPOLOGIES, *SETUPS, *EVENTS]) - _pairs(TOPOLOGIES) - excluded
+
+    # This search is greedy too, and starts again if it has missed a pair.
+    random = Random(seed)
+    for _ in range(100):
+        uncovered = set(wanted)
+        cases = {}
+        for events in random.sample(EVENT_GROUPS, len(EVENT_GROUPS)):
+            candidates = [[*row, *events] for row in random.sample(setups, len(setups))]
+            possible = [each for each in candidates if not _pairs(each) & excluded]
+            cases[events] = max(possible, key=lambda each: len(_pairs(each) & uncovered))
+            uncovered -= _pairs(cases[events])
+        if not uncovered:
+            return cases
+    raise AssertionError(f"no case combines {sorted(map(sorted, uncovered))}")
+
+
+def with_topology(case: Collection[str]) -> list[str]:
+    """Return the circumstances of a case, including the default topology."""
+    return [*case] if set(case) & set(TOPOLOGIES) else ["three_machines", *case]
 
 
 def replay_command(case: Collection[str], seed: int) -> str:
@@ -86,8 +126,8 @@ def run(
         layouts["us"] = (1, *release(1).SERVICES)
     # These are the presets that real nodes choose.
     settings = microos.Settings.local() if members == 1 else microos.Settings.lan()
-    if "old" in case:
-        settings = settings.replace(**OLD_SETTINGS)
+    for name in case:
+        settings = settings.replace(**SETTINGS.get(name, {}))
     problems: list[Problem] = []
 
     @microos.testing.clusters(
@@ -111,6 +151,8 @@ def run(
         patches.enter_context(patch.dict(BUILTIN_BACKENDS, backends))
         patches.enter_context(patch.dict(SERVERS, clear=True))
         patches.enter_context(patch.dict(PROVIDERS, clear=True))
+        patches.enter_context(patch.dict(MAIL_SERVERS, clear=True))
+        patches.callback(SIMULATED.clear)
         for name, value in OLD_LIMITS.items() if "old" in case else ():
             patches.enter_context(patch(name, value))
         scenario()

@@ -4,26 +4,33 @@ A *setup* is applied before the first customer arrives. An *event* happens while
 during another one, and must leave the machines as it found them. Both act on the site `eu`.
 
 Add one here for each feature that changes how the others behave. If it loses something, even a
-visitor's request, it has to declare that, and `Loss` lists all that the guarantees allow.
+visitor's request, it has to declare that, and `Loss` lists all that a user would accept.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
 from math import inf
 from operator import methodcaller
-from typing import Any
+from typing import Any, Literal
 
 import microos
 from microos.testing import Clusters
 from tests.simulation.pairs.sites import Machine, Site, release
-from tests.support.pairs.books import USERS, DeclaredLoss, Loss, now
-from tests.support.pairs.judge import declare_for_unfinished_orders, prepare_for_restore
+from tests.support.pairs.books import USERS, Loss, now
+from tests.support.pairs.records import prepare_for_restore, read_records
 from tests.support.pairs.shop import FORBIDDEN_BUCKET
 
-MONTH = 31 * 86_400.0
+HOUR = 3600.0
+WEEKEND = 60 * HOUR
+MONTH = 31 * 24 * HOUR
+
+KIB = 1024
 
 BACKLOG = 400
 REPRICE = microos.remote("orders.reprice", returns=None)
@@ -34,11 +41,16 @@ class World:
     clusters: Clusters
     sites: list[Site]
     backups_have_events: bool = False
-    has_had_backlog: bool = False
+    chores: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
+    """What the operator has cleaned up, and must do again if a restore brings the mess back."""
 
     @property
     def eu(self) -> Site:
         return self.sites[0]
+
+    async def clean_up(self, chore: Callable[[], Awaitable[None]]) -> None:
+        self.chores.append(chore)
+        await chore()
 
 
 Circumstance = Callable[[World], Coroutine[Any, Any, None]]
@@ -54,6 +66,7 @@ EVENTS: dict[str, Circumstance] = {}
 EXCLUDED_PAIRS = {
     ("one_machine", "partition"): "there is no link to cut",
     ("one_machine", "replaced_machine"): "nothing is left, which is `restore_into_new_cluster`",
+    ("one_machine", "interrupted_restore"): "there is no link to cut",
 }
 """The pairs that are never run, with the reason. Neither are two topologies."""
 
@@ -94,8 +107,14 @@ OLD_LIMITS = {
     "microos._kernel.membership.directory.THROTTLE_ABOVE": 0,
     "microos._kernel.membership.directory.THROTTLE_PER_MEMBER": 0.002,
 }
-OLD_SETTINGS = {"task": {"quota": 1024 * 1024, "remembered_ids": 20}}
 """With these, a short history fills the tables that take a real cluster months."""
+
+SETTINGS: dict[str, dict[str, Any]] = {
+    "old": {"task": {"quota": 1024 * KIB, "remembered_ids": 20}},
+    "full_store": {"kv": {"memory": 1024 * KIB}},
+    "full_quota": {"kv": {"durable_quota": 1024 * KIB}, "task": {"quota": 1024 * KIB}},
+}
+"""The only settings that differ from the defaults. Each makes a limit quick to reach."""
 
 
 @setup
@@ -112,6 +131,7 @@ async def old(world: World) -> None:
     await asyncio.gather(*[site.pause(MONTH) for site in world.sites])
     await eu.ready()
 
+    # Each round of reports overfills the quota, and then has the hour for which IDs are kept.
     for site in world.sites:  # All of them have the lowered limit.
         site.books.declare(Loss.TASK_IDS, -inf)
     for number in range(20):
@@ -119,6 +139,9 @@ async def old(world: World) -> None:
             for copy in range(2):
                 report = microos.remote("orders.report", returns=bytes)
                 await (await node.tasks.enqueue(report, id=f"report-{number}-{copy}")).result()
+        if number % 10 == 9:
+            await asyncio.gather(*[site.pause(2 * HOUR) for site in world.sites])
+            await eu.ready()
 
     # The shop has so many instances that a script is bound to know one, but this has only one.
     # Its labels are too long for a datagram, so its record arrives after the member table.
@@ -231,23 +254,74 @@ async def pause(world: World) -> None:
 
 
 @event
-async def month_off(world: World) -> None:
-    async def declare(site: Site) -> DeclaredLoss:
-        loss = Loss.EXPIRED_EVENTS
-        return await site.retry(
-            lambda: declare_for_unfinished_orders(site.books, site.any_shop(), loss)
-        )
+async def graceful_stop(world: World) -> None:
+    """All machines stop for a moment, together or in turn, as for an upgrade."""
+    eu = world.eu
+    with eu.outage():
+        async with AsyncExitStack() as holds:
+            if eu.random.random() < 0.5:
+                await holds.enter_async_context(eu.all_down("stop"))
+            else:
+                for machine in eu.random.sample(eu.machines, len(eu.machines)):
+                    await holds.enter_async_context(machine.held_down("stop"))
+            await asyncio.sleep(5.0)
+        await eu.ready()
 
-    async def switch_off(site: Site, expired: DeclaredLoss) -> None:
+
+async def _switch_off(world: World, seconds: float) -> None:
+    async def switch_off(site: Site) -> None:
         with site.outage():
             async with site.suspended(), site.all_down("stop"):
-                await asyncio.sleep(MONTH)
-                expired.until = now()
+                await asyncio.sleep(seconds)
+                if site.imports:
+                    site.books.declare(Loss.UNREAD_IMPORTS, -inf, now())
             await site.ready()
 
-    losses = await asyncio.gather(*map(declare, world.sites))
+    # The operators look at `doctor` before they go, because it reports a loss for only a day.
+    await asyncio.gather(*[site.read_doctor() for site in world.sites])
     await world.eu.awake()
-    await asyncio.gather(*map(switch_off, world.sites, losses))
+    await asyncio.gather(*map(switch_off, world.sites))
+
+
+@event
+async def month_off(world: World) -> None:
+    await _switch_off(world, MONTH)
+
+
+@event
+async def long_weekend(world: World) -> None:
+    """Friday's mails fail, first for good and then for now, and nobody looks until Monday."""
+    eu = world.eu
+
+    # An event takes a quarter of an hour to use up its attempts, which costs too much to simulate.
+    async def hurry_an_event(node: microos.Node) -> None:
+        while not await node.events.dead_letters("mail"):
+            if not (failing := await node.events.failing("mail", limit=1)):
+                return
+            await node.events.retry_one("mail", failing[0].id)
+            await asyncio.sleep(0.2)
+
+    with eu.mail_server.failing("locked"):
+        await asyncio.sleep(8.0)
+        await eu.operate(hurry_an_event)
+    with eu.mail_server.failing("down"):
+        await asyncio.sleep(5.0)
+        await _switch_off(world, WEEKEND)
+    await asyncio.sleep(10.0)
+
+    async def retry_what_doctor_reports() -> None:
+        async def retry(node: microos.Node) -> None:
+            for finding in await node.monitor.findings():
+                if (finding.check, finding.subject) == ("failed_tasks", "mail.send"):
+                    await node.tasks.retry_all("mail.send")
+                elif (finding.check, finding.subject) == ("dead_letters", "mail"):
+                    await node.events.retry("order.shipped")
+                elif finding.check in ("no_leader", "unknown"):
+                    raise microos.UnavailableError(finding.problem)
+
+        await eu.operate(retry)
+
+    await world.clean_up(retry_what_doctor_reports)
 
 
 @event
@@ -261,17 +335,25 @@ async def clock_step(world: World) -> None:
     eu.nodes.shift_wall_clock(number, -step)
 
 
-async def _restore_after(world: World, disaster: Callable[[], Awaitable[None]]) -> None:
+async def _restore_after(world: World, disaster: Callable[[bytes], Awaitable[None]]) -> None:
+    """Take a backup, and pass it to a function that has restored it or given up when it returns."""
     site = world.eu
+    options: dict[str, Any] = {"events": True} if world.backups_have_events else {}
     async with site.runbook:
-        lost = await site.retry(lambda: prepare_for_restore(site.books, site.any_shop()))
-        backup = await site.operate(lambda node: node.backup(events=world.backups_have_events))
+        with site.mail_server.failing("down"):  # So the backup catches events and tasks waiting.
+            await asyncio.sleep(6.0)
+            lost = await site.retry(lambda: prepare_for_restore(site.books, site.any_shop()))
+            backup = await site.operate(lambda node: node.backup(**options))
+        for provider in site.imports:
+            records = await site.retry(lambda: read_records(site.any_shop()))
+            lost.imported_ticks = records[f"ticks of {provider.name}"]
         with site.outage():
-            await disaster()
-            await site.operate(lambda node: _restore(site, node, backup))
+            await disaster(backup)
         lost.until = now()
-        if world.has_had_backlog:  # The backup may have brought it back, even after it had drained.
-            await _wait_out_backlog(site)
+        for other in world.sites[1:]:
+            other.books.declare(Loss.UNREAD_IMPORTS, -inf, lost.since)
+        for chore in list(world.chores):
+            await chore()
         await site.whole()
 
 
@@ -304,38 +386,180 @@ async def restore_in_place(world: World) -> None:
     async def delete_carts(node: microos.Node) -> None:
         await node.kv.bucket("carts", list[str], durable=True).delete_many(USERS)
 
-    async def make_a_mistake() -> None:
+    async def make_a_mistake(backup: bytes) -> None:
         await asyncio.sleep(4.0)
         await world.eu.retry(lambda: delete_carts(world.eu.any_shop()))
         await asyncio.sleep(4.0)
+        await world.eu.operate(lambda node: _restore(world.eu, node, backup))
 
     await _restore_after(world, make_a_mistake)
 
 
 @event
 async def restore_into_new_cluster(world: World) -> None:
-    async def lose_everything() -> None:
+    async def lose_everything(backup: bytes) -> None:
         await asyncio.sleep(3.0)
         async with world.eu.all_down("lost disk"):
             await asyncio.sleep(5.0)
         await world.eu.ready()
         await asyncio.sleep(12.0)  # The operator fetches the backup.
+        await world.eu.operate(lambda node: _restore(world.eu, node, backup))
 
     await _restore_after(world, lose_everything)
 
 
+@contextmanager
+def _slow_disks(site: Site) -> Iterator[None]:
+    """Make a restore take as long as a large one, so that things can happen meanwhile."""
+    for machine in site.members:
+        site.nodes.disk(machine.number, sync=0.03)
+    yield
+    for machine in site.members:
+        site.nodes.disk(machine.number, sync=0.001)
+
+
+@event
+async def two_operators(world: World) -> None:
+    """Two operators restore the same backup at once, on different machines if there are some."""
+    eu = world.eu
+
+    async def restore_on(machine: Machine, backup: bytes) -> bool:
+        with suppress(microos.MicroosError), eu.nodes.as_operator():
+            if machine.node is not None:
+                await _restore(eu, machine.node, backup)
+                return True
+        return False
+
+    async def restore_twice(backup: bytes) -> None:
+        await asyncio.sleep(4.0)
+        await eu.ready()
+        first, *others = eu.random.sample(eu.members, len(eu.members))
+        machines = (first, others[0] if others else first)
+        with _slow_disks(eu):
+            successes = await asyncio.gather(*[restore_on(each, backup) for each in machines])
+        if not any(successes):
+            await eu.operate(lambda node: _restore(eu, node, backup))
+
+    await _restore_after(world, restore_twice)
+
+
+@event
+async def interrupted_restore(world: World) -> None:
+    """A machine is cut off while it restores a backup, and the others go on selling without it.
+
+    Whether or not the restore has taken effect, it must not do so after its command has ended.
+    """
+    eu = world.eu
+
+    async def reconnect() -> None:
+        with eu.outage():
+            await asyncio.sleep(25.0)
+            eu.nodes.heal()
+
+    async def restore(node: microos.Node, backup: bytes) -> None:
+        with suppress(microos.MicroosError), eu.nodes.as_operator():
+            await node.restore(backup)
+
+    async def cut_off_the_restorer(backup: bytes) -> None:
+        await asyncio.sleep(4.0)
+        node = await eu.operate(_itself)
+        alone = next(each.number for each in eu.members if each.node is node)
+        with _slow_disks(eu):
+            restoring = eu.tasks.create_task(restore(node, backup))
+            await asyncio.wait([restoring], timeout=eu.random.uniform(0.0, 0.5))
+        eu.nodes.partition([alone], [each.number for each in eu.machines if each.number != alone])
+        await restoring
+        eu.tasks.create_task(reconnect())
+
+    await _restore_after(world, cut_off_the_restorer)
+
+
+async def _itself(node: microos.Node) -> microos.Node:
+    return node
+
+
+async def _disk_trouble(site: Site, fault: Literal["full", "broken"]) -> None:
+    machine = site.random.choice(site.members)
+    node = machine.node
+    with site.outage():
+        site.nodes.disk(machine.number, **{fault: True})
+        await asyncio.sleep(20.0)
+        site.nodes.disk(machine.number, **{fault: False})
+    repaired_at = now()
+    await asyncio.sleep(10.0)  # A sole member rebuilds the file that holds its in-memory keys.
+    if len(site.members) == 1 and machine.node is not node:
+        site.books.declare(Loss.IN_MEMORY_KEYS, -inf, repaired_at)
+
+
 @event
 async def full_disk(world: World) -> None:
+    await _disk_trouble(world.eu, "full")
+
+
+@event
+async def failing_disk(world: World) -> None:
+    """Every fsync on one member fails, until somebody has plugged the cable back in."""
+    await _disk_trouble(world.eu, "broken")
+
+
+async def _fill(site: Site, add: Callable[[microos.Node, str, bytes], Awaitable[object]]) -> None:
+    """Add ever smaller values, until there is no room for any."""
+
+    async def fits(number: int, size: int) -> bool:
+        try:
+            await add(site.any_shop(), f"ballast-{number}", bytes(size))
+        except microos.LimitError:
+            return False
+        return True
+
+    numbers = count()
+    for size in (64 * KIB, 4 * KIB, 256, 0):
+        while await site.retry(partial(fits, next(numbers), size)):
+            pass
+
+
+async def _overfill_a_bucket(world: World, name: str, *, durable: bool) -> None:
     eu = world.eu
-    machine = eu.random.choice(eu.members)
-    node = machine.node
+
+    async def delete() -> None:
+        bucket = eu.any_shop().kv.bucket(name, bytes, durable=durable)
+        await bucket.delete_many(await bucket.list_keys())
+
+    async def clear() -> None:
+        with eu.outage():
+            await eu.retry(delete)
+
     with eu.outage():
-        eu.nodes.disk(machine.number, full=True)
-        await asyncio.sleep(20.0)
-        eu.nodes.disk(machine.number, full=False)
-    await asyncio.sleep(10.0)  # A sole member rebuilds the file that holds its in-memory keys.
-    if len(eu.members) == 1 and machine.node is not node:
-        eu.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
+        await _fill(eu, lambda node, *item: node.kv.bucket(name, bytes, durable=durable).put(*item))
+        await asyncio.sleep(15.0)
+        await world.clean_up(clear)
+
+
+@event
+async def full_store(world: World) -> None:
+    """Uploads take up all the memory for keys, until the operator deletes them."""
+    await _overfill_a_bucket(world, "uploads", durable=False)
+
+
+@event
+async def full_quota(world: World) -> None:
+    """Scans fill the quota for durable keys, and tasks without a worker fill that for tasks."""
+    eu = world.eu
+    functions = [f"archive.store_{number}" for number in range(4)]  # Each only gets a share.
+
+    async def enqueue(function: str, node: microos.Node, id: str, data: bytes) -> None:
+        await node.tasks.enqueue(microos.remote(function, returns=None), data)
+
+    async def clear() -> None:
+        with eu.outage():
+            for function in functions:
+                await eu.operate(lambda node: node.tasks.delete_all(function, state="queued"))  # noqa: B023
+
+    with eu.outage():
+        for function in functions:
+            await _fill(eu, partial(enqueue, function))
+        await _overfill_a_bucket(world, "scans", durable=True)
+        await world.clean_up(clear)
 
 
 @event
@@ -370,14 +594,13 @@ async def backlog(world: World) -> None:
     """The shop enqueues at once what takes the card provider 40 seconds."""
     eu = world.eu
     items = [f"item-{number}" for number in range(BACKLOG)]
-    world.has_had_backlog = True
 
     async def enqueue() -> None:
         await eu.any_shop().tasks.enqueue_many(REPRICE, [(each,) for each in items], ids=items)
 
     with eu.outage():
         await eu.retry(enqueue)
-        await _wait_out_backlog(eu)
+        await world.clean_up(partial(_wait_out_backlog, eu))
 
 
 async def _wait_out_backlog(site: Site) -> None:

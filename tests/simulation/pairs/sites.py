@@ -19,10 +19,12 @@ from unittest.mock import patch
 
 import microos
 from microos.auth import acting_as
+from microos.monitor import Finding
 from microos.testing import Cluster
 from tests.support.pairs import judge, shop
 from tests.support.pairs.books import GUEST, PASSWORD, USERS, Books, Customers, Loss, now
-from tests.support.pairs.outside import PROVIDERS
+from tests.support.pairs.journal import SIMULATED, Entry
+from tests.support.pairs.outside import MAIL_SERVERS, PROVIDERS
 
 T = TypeVar("T")
 
@@ -119,6 +121,7 @@ class Site:
         self.books = Books()
         self.customers = Customers(name, self.books, self._send, self.random)
         self.provider = PROVIDERS[name]
+        self.mail_server = MAIL_SERVERS[name]
         self.imports: Sequence[judge.Site] = ()
 
         self.machines: list[Machine] = []
@@ -184,6 +187,9 @@ class Site:
             await self.nodes.stop(number)
             self._idle_machines.append(number)
 
+    def journal(self) -> Sequence[Entry]:
+        return SIMULATED
+
     def tracebacks(self) -> list[str]:
         lines = self.nodes.logged()
         return [line.fields["traceback"] for line in lines if line.fields.get("traceback")]
@@ -229,6 +235,9 @@ class Site:
 
         return await self.retry(attempt)
 
+    async def read_doctor(self) -> list[Finding]:
+        return await self.operate(self.books.read_doctor)
+
     async def ready(self) -> None:
         """Wait until all machines pass their readiness probes, as a rollout does."""
 
@@ -271,9 +280,10 @@ class Site:
             await asyncio.gather(
                 *[holds.enter_async_context(each.held_down(way)) for each in self.machines]
             )
-            # Only a cluster's sole member saves its keys, and only if it stops gracefully.
-            if len(self.members) > 1 or way != "stop":
+            if way == "power cut":
                 self.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
+            elif way == "lost disk":
+                self.books.declare(Loss.WHOLE_CLUSTER, -inf, now())
             yield
 
     @asynccontextmanager

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from math import inf
-from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
 import microos
 from tests.simulation.pairs.cases import run
-from tests.simulation.pairs.circumstances import EVENTS, Circumstance, World
+from tests.simulation.pairs.circumstances import EVENTS, Circumstance, World, power_cut
+from tests.simulation.pairs.sites import release
 from tests.support.pairs import shop
-from tests.support.pairs.books import Loss
+from tests.support.pairs.books import Loss, now
+from tests.support.pairs.records import prepare_for_restore
 
 pytestmark = pytest.mark.sim
-
-GUARANTEES = Path(__file__).parents[3] / "docs" / "guarantees.md"
 
 
 async def lose_a_note(world: World) -> None:
@@ -67,6 +66,81 @@ async def fail_inside_microos(world: World) -> None:
         await asyncio.sleep(5.0)
 
 
+async def _misreport(owner: type, method: str, error: Exception) -> None:
+    """For a while, let each key's or task's first write succeed, and raise an error anyway."""
+    original = getattr(owner, method)
+    failed: set[str] = set()
+
+    async def write(self: object, *arguments: Any, **options: Any) -> Any:
+        result = await original(self, *arguments, **options)
+        if (key := repr(arguments)) not in failed:
+            failed.add(key)
+            raise error
+        return result
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, method, write)
+        await asyncio.sleep(7.0)
+
+
+async def refuse_a_stored_item(world: World) -> None:
+    """The visitor gets a `RemoteError`, which may mean anything."""
+    carts = type(world.eu.any_member().kv.bucket("carts", list[str], durable=True))
+    with world.eu.outage():
+        await _misreport(carts, "update", microos.NoQuorumError("nothing was changed"))
+
+
+async def refuse_an_enqueued_task(world: World) -> None:
+    """No visitor is involved, and the handler's next attempt puts the records right."""
+    tasks = type(world.eu.any_member().tasks)
+    await _misreport(tasks, "enqueue", microos.NoQuorumError("nothing was changed"))
+
+
+async def lose_what_only_the_handler_knows(world: World) -> None:
+    """The write is acknowledged, but the visitor never gets the response."""
+    request = next(each for each in world.eu.books.requests if each.endpoint == "orders.advertise")
+    request.outcome = "uncertain"
+    world.eu.books.declare(Loss.REQUESTS, request.started, request.ended)
+    await world.eu.any_member().config.delete(f"adverts.{request.id}")
+
+
+async def lose_a_note_silently(world: World) -> None:
+    await lose_a_note(world)
+    world.eu.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
+
+
+async def lose_work_that_was_backed_up(world: World) -> None:
+    """The reminders are still waiting when the backup is taken."""
+    node = world.eu.any_member()
+    waiting = await node.tasks.search("mail.send", state="scheduled")
+    lost = await prepare_for_restore(world.eu.books, node)
+    for task in waiting:
+        await node.tasks.get(task.id).delete()
+    lost.until = now()
+
+
+async def lose_an_order_in_a_restore(world: World) -> None:
+    """A restore doesn't touch the database."""
+    world.eu.books.declare(Loss.CHANGES_SINCE_BACKUP, -inf, now())
+    table = world.eu.any_member().db.table("orders", shop.Order, database="shop")
+    await table.delete((await table.search())[0].id)
+
+
+async def skip_an_added_topic(world: World) -> None:
+    """The next release takes orders, but its handler doesn't get the new topic."""
+    node = world.eu.any_member()
+    table = node.db.table("orders", release(2).Order, database="shop")
+    (record, *_) = await table.search()
+    await table.put(record.id, release(2).Order(record.id, record.value.customer, True))
+
+
+async def skip_a_waiting_event(world: World) -> None:
+    with world.eu.mail_server.failing("down"):
+        await asyncio.sleep(8.0)
+        events = world.eu.any_member().events
+        await events.skip("mail", (await events.failing("mail"))[0].id)
+
+
 DAMAGE: dict[Circumstance, str] = {
     lose_a_note: "missing notes",
     repeat_an_item: "repeated carts",
@@ -77,13 +151,22 @@ DAMAGE: dict[Circumstance, str] = {
     keep_a_lock: "first use of locks",
     stop_the_schedule: "schedule stopped",
     fail_inside_microos: "traceback",
+    refuse_a_stored_item: "a refused write to carts took effect",
+    refuse_an_enqueued_task: "a refused write to checkouts took effect",
+    lose_what_only_the_handler_knows: "missing adverts",
+    lose_a_note_silently: "unreported loss of notes",
+    lose_work_that_was_backed_up: "missing reminders",
+    lose_an_order_in_a_restore: "missing orders",
+    skip_an_added_topic: "missing insurances",
+    skip_a_waiting_event: "missing mails",
 }
 
 
-def symptoms_after(damage: Circumstance, seed: int) -> set[str]:
+def symptoms_after(damage: Circumstance, seed: int, *setups: str) -> set[str]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(EVENTS, "damage", damage)
-        return {each.symptom for each in run(["one_machine", "damage"], seed, patience=30.0)}
+        problems = run(["one_machine", *setups, "damage"], seed, patience=30.0)
+    return {each.symptom for each in problems}
 
 
 @pytest.mark.repetitive
@@ -95,15 +178,21 @@ def test_the_judge_notices_damage(damage: Circumstance, seed: int) -> None:
 @pytest.mark.slow
 def test_a_declared_loss_excuses_only_its_own_kind(seed: int) -> None:
     async def damage(world: World) -> None:
-        world.eu.books.declare(Loss.IN_MEMORY_KEYS, -inf)
-        await lose_a_note(world)
+        await power_cut(world)
         await repeat_an_item(world)
 
     assert symptoms_after(damage, seed) == {"repeated carts"}
 
 
-@pytest.mark.parametrize("loss", Loss, ids=lambda loss: loss.name)
-def test_the_guarantees_allow_each_loss(loss: Loss) -> None:
-    text = re.sub(r"\s+", " ", GUARANTEES.read_text(encoding="utf-8"))
+@pytest.mark.slow
+def test_a_missed_import_needs_an_excuse_that_doctor_has_shown(seed: int) -> None:
+    async def damage(world: World) -> None:
+        copies = world.eu.any_member().kv.bucket("copies", str, durable=True)
+        first, *later = sorted(await copies.list_keys(), key=lambda key: int(key.split("-")[2]))
+        await copies.delete_many([first, later[-1]])
+        request = next(each for each in world.sites[1].books.requests if each.id == first)
+        world.eu.books.declare(Loss.UNREAD_IMPORTS, -inf, request.started)
 
-    assert [each for each in loss.sources if each not in text] == []
+    symptoms = symptoms_after(damage, seed, "peered")
+
+    assert symptoms == {"unreported loss of copies", "missing copies"}

@@ -8,11 +8,11 @@ from itertools import combinations
 
 import pytest
 
-from tests.simulation.pairs.cases import EVENT_PAIRS, case_for, replay_command, run
+from tests.simulation.pairs.cases import EVENT_GROUPS, cases_for, replay_command, run, with_topology
 from tests.simulation.pairs.circumstances import EVENTS, EXCLUDED_PAIRS, SETUPS, TOPOLOGIES
 from tests.simulation.pairs.known import DEFECTS
+from tests.support.pairs.balance import Problem
 from tests.support.pairs.defects import Defect, conclude, is_known
-from tests.support.pairs.judge import Problem
 
 pytestmark = pytest.mark.sim
 
@@ -26,6 +26,7 @@ QUICK_CASES = (
 
 
 def check(case: Sequence[str], seed: int) -> None:
+    case = with_topology(case)
     replay = replay_command(case, seed)
     try:
         problems = run(case, seed, is_known=partial(is_known, DEFECTS, case))
@@ -47,9 +48,9 @@ def test_the_shop_survives_each_circumstance_alone(circumstance: str, seed: int)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("events", EVENT_PAIRS, ids="+".join)
-def test_the_shop_survives_each_pair(events: tuple[str, str], seed: int) -> None:
-    check(case_for(events, seed), seed)
+@pytest.mark.parametrize("events", EVENT_GROUPS, ids="+".join)
+def test_the_shop_survives_each_pair(events: tuple[str, ...], seed: int) -> None:
+    check(cases_for(seed)[events], seed)
 
 
 @cache
@@ -69,7 +70,7 @@ def test_a_known_defect_is_gone(defect: Defect, seed: int) -> None:
 
 @pytest.mark.parametrize("offset", range(12))
 def test_every_seed_combines_every_two_circumstances(offset: int, seed: int) -> None:
-    cases = [case_for(events, seed + offset) for events in EVENT_PAIRS]
+    cases = cases_for(seed + offset).values()
     covered = {frozenset(pair) for case in cases for pair in combinations(case, 2)}
 
     pairs = set(map(frozenset, combinations([*TOPOLOGIES, *SETUPS, *EVENTS], 2)))

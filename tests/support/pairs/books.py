@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
 from itertools import count
 from math import inf
 from random import Random
-from typing import Literal, NamedTuple
 
 import microos
+from microos.monitor import Finding
+from tests.support.pairs.journal import Outcome
 
 USERS = ("ann", "bob", "eve")
 PASSWORD = "correct horse battery"
@@ -39,33 +40,43 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-class _Allowance(NamedTuple):
-    sources: tuple[str, ...]
-    """The words of `docs/guarantees.md` that allow the loss, and say when."""
-    findings: tuple[str, ...] = ()
-    """The checks with which `microos doctor` reports it."""
+class Loss(Enum):
+    """Everything that a circumstance may declare.
+
+    These are what any user would assume: that memory doesn't survive a power cut, or that a backup
+    doesn't hold the future. A sentence in the docs is no reason to add one.
+    """
+
+    REQUESTS = auto()
+    """Visitors get errors. What they were told must still be true."""
+    IN_MEMORY_KEYS = auto()
+    """The memory that held all replicas of a key is gone, and no disk could have saved them."""
+    CACHED_KEYS = auto()
+    """An external cache has restarted, and has no disk."""
+    WHOLE_CLUSTER = auto()
+    """All machines and disks are gone, with the in-memory keys and the `doctor` that knew them."""
+    CHANGES_SINCE_BACKUP = auto()
+    """A restore has undone what happened after its backup was taken."""
+    UNREAD_IMPORTS = auto()
+    """A provider no longer has events that this site had yet to import, because importers hold
+    nothing.
+    """
+    TASK_IDS = auto()
+    """The IDs of finished tasks have had their hour, and must make room."""
 
 
-class Loss(_Allowance, Enum):
-    """Everything that a circumstance may declare."""
+FINDINGS = {
+    Loss.IN_MEMORY_KEYS: "data_loss",
+    Loss.CACHED_KEYS: "engine_down",
+    Loss.WHOLE_CLUSTER: "history_replaced",
+    Loss.CHANGES_SINCE_BACKUP: "history_replaced",
+    Loss.UNREAD_IMPORTS: "peering",
+    Loss.TASK_IDS: "task_ids_forgotten",
+}
+"""The check with which `microos doctor` may report each loss."""
 
-    REQUESTS = _Allowance(("The operation had no effect.", "may or may not have taken effect"))
-    """Visitors get errors."""
-    IN_MEMORY_KEYS = _Allowance(
-        (
-            "The machine loses power | Kept | **Lost**",
-            "All three stop gracefully, in any order | Kept, but unavailable until two are back | "
-            "**Lost**",
-            "if a second owner dies before the first one's replica has been rebuilt",
-            "rebuilds it once there is space. A restart before then may lose the keys.",
-        ),
-        ("data_loss",),
-    )
-    CHANGES_SINCE_BACKUP = _Allowance(("**Lost** since your last backup",), ("history_replaced",))
-    TASK_IDS = _Allowance(("only once within what the queue remembers",), ("task_ids_forgotten",))
-    """The IDs of finished tasks are forgotten early."""
-    EXPIRED_EVENTS = _Allowance(("unless retention deletes it first",), ("peering",))
-    """Events that were waiting for a handler or an importer are removed after a long downtime."""
+MUST_BE_REPORTED = (Loss.IN_MEMORY_KEYS, Loss.CACHED_KEYS, Loss.UNREAD_IMPORTS)
+"""The losses of keys and events, which only count as an excuse if `doctor` has shown them."""
 
 
 @dataclass
@@ -76,8 +87,12 @@ class DeclaredLoss:
     since: float
     until: float = inf
     endpoints: Sequence[str] = ENDPOINTS
-    unfinished: Collection[str] = ()
-    """The IDs of earlier requests whose work was still going on at the start of the period."""
+    unsaved: Collection[tuple[str, str]] = ()
+    """The records and IDs of the work that a backup lacks although it had begun before `since`,
+    such as an order whose event was still in the database's outbox.
+    """
+    imported_ticks: Collection[str] = ()
+    """The events without a consumer group that the site had imported by the end of a backup."""
 
 
 @dataclass
@@ -86,7 +101,7 @@ class Request:
     endpoint: str
     started: float
     ended: float = inf
-    outcome: Literal["done", "refused", "uncertain"] = "uncertain"
+    outcome: Outcome = "uncertain"
     error: str = ""
     seen: Sequence[str] = ()
     """The IDs on the page that the visitor got."""
@@ -103,6 +118,8 @@ class Books:
 
     requests: list[Request] = field(default_factory=list)
     losses: list[DeclaredLoss] = field(default_factory=list)
+    reported_at: dict[str, float] = field(default_factory=dict)
+    """When `microos doctor` last showed each check to the operator or the judge."""
 
     def declare(
         self, loss: Loss, since: float, until: float = inf, endpoints: Sequence[str] = ENDPOINTS
@@ -111,16 +128,32 @@ class Books:
         self.losses.append(declared)
         return declared
 
-    def excuses(self, request: Request, loss: Loss) -> bool:
-        # A request that its visitor has given up on can still take effect later.
-        ended = (
-            inf if request.outcome == "uncertain" and loss is not Loss.REQUESTS else request.ended
-        )
-        return any(
-            request.id in each.unfinished or (each.since <= ended and request.started <= each.until)
+    async def read_doctor(self, node: microos.Node) -> list[Finding]:
+        """Return the findings that ask for attention, and note that somebody has seen them."""
+        findings = [each for each in await node.monitor.findings() if each.level != "info"]
+        self.reported_at.update({each.check: now() for each in findings})
+        return findings
+
+    def is_unreported(self, declared: DeclaredLoss) -> bool:
+        """Return whether `doctor` has to show a loss, and hasn't done so since it happened."""
+        if declared.loss not in MUST_BE_REPORTED:
+            return False
+        return self.reported_at.get(FINDINGS[declared.loss], -inf) < declared.until
+
+    def excuses(self, request: Request, *losses: Loss, record: str = "") -> list[DeclaredLoss]:
+        """Return the declared losses of some kinds that affect a request, or one of its records."""
+
+        def affects(each: DeclaredLoss) -> bool:
+            # A request that its visitor has given up on can still take effect later.
+            is_open = request.outcome == "uncertain" and each.loss is not Loss.REQUESTS
+            overlaps = (is_open or each.since <= request.ended) and request.started <= each.until
+            return overlaps or (record, request.id) in each.unsaved
+
+        return [
+            each
             for each in self.losses
-            if each.loss is loss and request.endpoint in each.endpoints
-        )
+            if each.loss in losses and request.endpoint in each.endpoints and affects(each)
+        ]
 
 
 class Customers:

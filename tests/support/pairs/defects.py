@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.support.pairs.judge import Problem
+from tests.support.pairs.balance import Problem
 
 
 @dataclass(frozen=True)

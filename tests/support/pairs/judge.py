@@ -8,48 +8,25 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from math import inf
 from pathlib import Path
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import microos
 from microos.auth import acting_as
 from microos.gossip import MemberState
 from tests.support.pairs import shop
-from tests.support.pairs.books import (
-    PASSWORD,
-    USERS,
-    Books,
-    DeclaredLoss,
-    Loss,
-    Request,
-    now,
-    owner_of,
-)
+from tests.support.pairs.balance import Problem, balance, examples
+from tests.support.pairs.books import FINDINGS, PASSWORD, USERS, Books, Loss, now, owner_of
+from tests.support.pairs.journal import Entry
+from tests.support.pairs.records import Records, read_records
 
 POLL_INTERVAL = 5.0
 """Seconds between the first inspections. Later ones are further apart."""
 
 FAILURES_TOLERATED = 0.02
 """The share of requests that may fail although no circumstance has declared it."""
-
-RECORDS_BY_ENDPOINT = {
-    "cart.add": ("carts",),
-    "cart.note": ("notes",),
-    "orders.advertise": ("adverts",),
-    "orders.place": ("orders",),
-    "pricing.quote": (),
-}
-"""The records in which a request leaves its ID."""
-
-RECORDS_OF_A_DELIVERY = ("payments", "parcels", "points", "mails", "reminders")
-"""The further records of an order that can be delivered."""
-
-Records = Mapping[str, Sequence[str]]
-"""The IDs in each of a site's records."""
 
 
 class Site(Protocol):
@@ -63,6 +40,9 @@ class Site(Protocol):
     def new_process(self, *services: microos.Service) -> AbstractAsyncContextManager[microos.Node]:
         """Open a client that may do everything, and wait until it is ready."""
 
+    def journal(self) -> Sequence[Entry]:
+        """Return the outcomes of the shop's writes."""
+
     def tracebacks(self) -> list[str]:
         """Return every traceback that the site's processes have logged."""
 
@@ -73,16 +53,6 @@ class BillingSite(Site, Protocol):
 
     async def invoices(self, order_ids: Sequence[str]) -> Mapping[str, str]:
         """Return the result or the error of each order's invoice, if Celery has one."""
-
-
-class Problem(NamedTuple):
-    site: str
-    symptom: str
-    """The kind of problem, such as `missing mails`, by which a known defect is recognized."""
-    details: str
-
-    def __str__(self) -> str:
-        return f"{self.site}: {self.symptom}: {self.details}"
 
 
 async def judge(
@@ -120,14 +90,19 @@ async def _wait_for_calm(
                 if each.name not in nodes:
                     nodes[each.name] = await processes.enter_async_context(each.new_process())
                 records[each.name] = await read_records(nodes[each.name])
-            problems = [*_balance(site, records[site.name]), *_compare_logs(site, records)]
+            node = nodes[site.name]
+            problems = await _findings(site, node)  # The balance asks what `doctor` has shown.
+            providers = [(each.books, records[each.name]) for each in site.imports]
+            problems += balance(
+                site.name, site.books, site.journal(), records[site.name], providers
+            )
+            problems += _compare_logs(site, records)
             ticks = records[site.name]["ticks"]
             if set(ticks) <= set(first_ticks.setdefault(site.name, ticks)):
                 problems.append(Problem(site.name, "schedule stopped", f"after {ticks[:1]}"))
             if isinstance(site, BillingSite):
                 problems += await _check_invoices(site, records[site.name])
-            node = nodes[site.name]
-            return problems + await _unfinished_work(site, node) + await _findings(site, node)
+            return problems + await _unfinished_work(site, node)
 
         while True:
             problems: list[Problem] = []
@@ -142,140 +117,14 @@ async def _wait_for_calm(
             await asyncio.sleep(max(POLL_INTERVAL, waited / 4))
 
 
-async def read_records(node: microos.Node) -> Records:
-    """Return what the shop has stored. An ID that is filed under another user says so."""
-    records: defaultdict[str, list[str]] = defaultdict(list)
-
-    def file(record: str, request_id: str, user: str) -> None:
-        is_own = owner_of(request_id).endswith(f"-{user}")
-        records[record].append(request_id if is_own else f"{request_id} (under {user})")
-
-    async for user, items in node.kv.bucket("carts", list[str], durable=True).scan():
-        for item in items:
-            file("carts", item, user)
-    async for user, points in node.kv.bucket("points", shop.Points, durable=True).scan():
-        for order_id in points.orders:
-            file("points", order_id, user)
-    async for item, user in node.kv.bucket("notes", str).scan():
-        file("notes", item, user)
-    async for order_id, order in node.db.table("orders", shop.Order, database="shop").scan():
-        file("orders", order_id, order.customer)
-    for item, user in ((await node.config.read_latest("adverts")).value or {}).items():
-        file("adverts", item, user)
-    async for order_id, state in node.kv.bucket("payments", str, durable=True).scan():
-        records["payments" if state == "done" else "refunds"].append(order_id)
-    for name in ("parcels", "mails", "reminders", "copies"):
-        records[name] = await node.kv.bucket(name, str, durable=True).list_keys()
-
-    # Retention removes older ticks, and each cluster does that in its own time.
-    ticks = await node.events.search("stock.taken", limit=1000, reverse=True)
-    for tick in ticks:
-        if tick.time > ticks[0].time - 3600.0:
-            records[f"ticks of {tick.cluster}" if tick.cluster else "ticks"].append(tick.value)
-    return records
-
-
-def _effects(request: Request) -> tuple[str, ...]:
-    """Return the records that hold a request's ID once all of its work is done."""
-    records = RECORDS_BY_ENDPOINT[request.endpoint]
-    if request.endpoint != "orders.place":
-        return records
-    return records + (RECORDS_OF_A_DELIVERY if shop.is_deliverable(request.id) else ("refunds",))
-
-
-async def prepare_for_restore(books: Books, node: microos.Node) -> DeclaredLoss:
-    """Declare what restoring a backup loses, just before it is taken. Set `until` afterward.
-
-    That includes the orders that it catches halfway, because it has neither the database with its
-    outbox nor, by default, the events.
-    """
-    return await declare_for_unfinished_orders(books, node, Loss.CHANGES_SINCE_BACKUP)
-
-
-async def declare_for_unfinished_orders(
-    books: Books, node: microos.Node, loss: Loss
-) -> DeclaredLoss:
-    """Declare a loss that begins now, and also affects the orders that are still under way."""
-    since = now()
-    records = await read_records(node)
-    lost = books.declare(loss, since)
-    lost.unfinished = {
-        request.id
-        for request in books.requests
-        if request.endpoint == "orders.place"
-        and not all(request.id in records[name] for name in _effects(request))
-    }
-    return lost
-
-
-def _balance(site: Site, records: Records) -> Iterator[Problem]:
-    """Compare the customers' books with the records."""
-    required: defaultdict[str, set[str]] = defaultdict(set)
-    allowed: defaultdict[str, set[str]] = defaultdict(set)
-
-    for request in site.books.requests:
-        effects = _effects(request)
-        if request.outcome == "refused" or not effects:
-            continue
-        is_in_memory = request.endpoint == "cart.note"
-        loss = Loss.IN_MEMORY_KEYS if is_in_memory else Loss.CHANGES_SINCE_BACKUP
-        if site.books.excuses(request, loss):
-            # A restore can stop a saga anywhere, even between a charge and its refund.
-            for name in (*effects, "payments"):
-                allowed[name].add(request.id)
-        elif request.endpoint == "orders.place" and site.books.excuses(
-            request, Loss.EXPIRED_EVENTS
-        ):
-            # The order is in the database, but any later step may have been waiting for an event.
-            for name in (*effects, "payments"):
-                allowed[name].add(request.id)
-            if request.outcome == "done":
-                required["orders"].add(request.id)
-        # A request with an uncertain outcome happens either completely or not at all.
-        elif request.outcome == "done" or request.id in records[effects[0]]:
-            for name in effects:
-                required[name].add(request.id)
-
-    # A copy arrives some time after its order, so a later restore can undo its handler's work, and
-    # a later downtime can outlast it.
-    setbacks = (Loss.CHANGES_SINCE_BACKUP, Loss.EXPIRED_EVENTS)
-    safe_from = max([-inf, *[each.until for each in site.books.losses if each.loss in setbacks]])
-    for provider in site.imports:
-        for request in provider.books.requests:
-            if "mails" not in _effects(request) or request.outcome == "refused":
-                continue
-            is_lost = provider.books.excuses(request, Loss.CHANGES_SINCE_BACKUP)
-            if request.outcome == "done" and request.started > safe_from and not is_lost:
-                required["copies"].add(request.id)
-            else:
-                allowed["copies"].add(request.id)
-
-    for name in (
-        "carts",
-        "notes",
-        "adverts",
-        "orders",
-        *RECORDS_OF_A_DELIVERY,
-        "refunds",
-        "copies",
-    ):
-        found = Counter(records[name])
-        differences = {
-            "missing": required[name] - set(found),
-            "stray": set(found) - required[name] - allowed[name],
-            "repeated": {each for each, times in found.items() if times > 1},
-        }
-        for difference, ids in differences.items():
-            if ids:
-                yield Problem(site.name, f"{difference} {name}", _examples(sorted(ids)))
-
-
 def _compare_logs(site: Site, records: Mapping[str, Records]) -> Iterator[Problem]:
     """Check that the site has what its providers still have, whatever else they have lost."""
     for provider in site.imports:
         copies = records[site.name][f"ticks of {provider.name}"]
+        # A backup needn't hold the events that every group has finished with.
+        copies = [*copies, *[tick for each in site.books.losses for tick in each.imported_ticks]]
         if skipped := sorted(set(records[provider.name]["ticks"]) - set(copies)):
-            yield Problem(site.name, "skipped events", _examples(skipped))
+            yield Problem(site.name, "skipped events", examples(skipped))
 
 
 async def _check_invoices(site: BillingSite, records: Records) -> list[Problem]:
@@ -286,7 +135,8 @@ async def _check_invoices(site: BillingSite, records: Records) -> list[Problem]:
         "missing invoices": [
             each.id
             for each in mailed
-            if each.id not in invoices and not site.books.excuses(each, Loss.CHANGES_SINCE_BACKUP)
+            if each.id not in invoices
+            and not site.books.excuses(each, Loss.CHANGES_SINCE_BACKUP, record="invoices")
         ],
         "wrong invoices": [
             f"{id}: {text}"
@@ -294,7 +144,7 @@ async def _check_invoices(site: BillingSite, records: Records) -> list[Problem]:
             if text != f"goods for {id}, postage for {id}"
         ],
     }
-    return [Problem(site.name, name, _examples(ids)) for name, ids in differences.items() if ids]
+    return [Problem(site.name, name, examples(ids)) for name, ids in differences.items() if ids]
 
 
 async def _unfinished_work(site: Site, node: microos.Node) -> list[Problem]:
@@ -302,7 +152,7 @@ async def _unfinished_work(site: Site, node: microos.Node) -> list[Problem]:
     for function in ("orders.checkout", "payment.refund", "mail.send"):
         for state in ("scheduled", "queued", "running", "retrying"):
             if tasks := await node.tasks.search(function, state=state):
-                details = _examples([f"{each.id} is {state}" for each in tasks])
+                details = examples([f"{each.id} is {state}" for each in tasks])
                 problems.append(Problem(site.name, "unfinished tasks", details))
     for group in await node.events.groups():
         if group.lag and group.consumers:
@@ -311,11 +161,11 @@ async def _unfinished_work(site: Site, node: microos.Node) -> list[Problem]:
 
 
 async def _findings(site: Site, node: microos.Node) -> list[Problem]:
-    declared = {check for each in site.books.losses for check in each.loss.findings}
+    declared = {FINDINGS.get(each.loss) for each in site.books.losses}
     return [
         Problem(site.name, f"doctor reports {finding.check}", finding.problem)
-        for finding in await node.monitor.findings()
-        if finding.level != "info" and finding.check not in declared
+        for finding in await site.books.read_doctor(node)
+        if finding.check not in declared
     ]
 
 
@@ -331,14 +181,14 @@ def _check_responses(site: Site) -> Iterator[Problem]:
         if owner_of(seen) != owner_of(request.id)
     ]
     if leaks:
-        yield Problem(site.name, "saw another's data", _examples(leaks))
+        yield Problem(site.name, "saw another's data", examples(leaks))
 
     undisturbed = [each for each in requests if not site.books.excuses(each, Loss.REQUESTS)]
     failed = [f"{each.endpoint}: {each.error}" for each in undisturbed if each.outcome != "done"]
     if not undisturbed:
         yield Problem(site.name, "no visitors", "all requests were made during a declared outage")
     elif len(failed) > FAILURES_TOLERATED * len(undisturbed):
-        details = f"of {len(undisturbed)}, {_examples(failed)}"
+        details = f"of {len(undisturbed)}, {examples(failed)}"
         yield Problem(site.name, "visitors were turned away", details)
 
 
@@ -452,7 +302,7 @@ class _Newcomer:
         retention = (await node.events.retention()).seconds
         (newest,) = await node.events.search("newcomer.arrived", limit=1, reverse=True)
         # Events are removed in chunks, so one may stay somewhat longer than it has to. The time
-        # from a backup to its restore doesn't count, as the guarantees say.
+        # from a backup to its restore doesn't count.
         age_max = 2 * retention + sum(
             each.until - each.since
             for each in self._books.losses
@@ -491,7 +341,7 @@ _EXCEPTION = re.compile(r"^(?: *\| )?([\w.]+)(?::|$)", re.MULTILINE)
 _ORDINARY_ERRORS = {
     *("UnavailableError", "NoMemberError", "NoQuorumError", "OverloadedError", "CircuitOpenError"),
     *("RejectedError", "UnauthorizedError", "ConflictError", "LimitError"),
-    *("UndeliverableError", "RefundedError"),
+    *("UndeliverableError", "RefundedError", "AccountLockedError"),
     *("UncertainError", "RemoteError", "LeaseLostError", "ConnectionError", "TimeoutError"),
 }
 
@@ -503,7 +353,3 @@ def _check_tracebacks(site: Site) -> Iterator[Problem]:
         names = [name.rpartition(".")[2] for name in _EXCEPTION.findall(traceback)]
         if not (is_in_application and names and names[-1] in _ORDINARY_ERRORS):
             yield Problem(site.name, "traceback", traceback)
-
-
-def _examples(items: Sequence[str]) -> str:
-    return f"{len(items)}, such as {'; '.join(items[:3])}"

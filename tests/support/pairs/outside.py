@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Literal
 
 import microos
 from microos import metrics
@@ -32,6 +35,37 @@ PROVIDERS: defaultdict[str, CardProvider] = defaultdict(CardProvider)
 
 def card_provider() -> CardProvider:
     return PROVIDERS[microos.current_node().cluster]
+
+
+class AccountLockedError(microos.RejectedError):
+    """Trying again won't help until somebody has talked to the mail server's owner."""
+
+
+class MailServer:
+    """A dependency that no visitor waits for. A test may make it fail, for now or for good."""
+
+    def __init__(self) -> None:
+        self._faults: list[Literal["down", "locked"]] = []
+
+    @contextmanager
+    def failing(self, fault: Literal["down", "locked"]) -> Iterator[None]:
+        self._faults.append(fault)
+        yield
+        self._faults.remove(fault)
+
+    def connect(self) -> None:
+        if "down" in self._faults:
+            raise ConnectionError("the mail server doesn't respond")
+        if "locked" in self._faults:
+            raise AccountLockedError("the mail server has locked our account")
+
+
+MAIL_SERVERS: defaultdict[str, MailServer] = defaultdict(MailServer)
+"""The mail server of each cluster, by its label."""
+
+
+def mail_server() -> MailServer:
+    return MAIL_SERVERS[microos.current_node().cluster]
 
 
 def database_url() -> str:

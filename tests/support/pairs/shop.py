@@ -6,7 +6,8 @@
             ──▶ orders.place ──▶ outbox ──▶ order.placed ──▶ checkout ──▶ order.shipped ──▶ mail
 
 It follows `examples/shop`, but each request has an ID, which every effect of that request stores.
-The judge can therefore tell what is missing, what is there twice, and whose it is.
+The judge can therefore tell what is missing, what is there twice, and whose it is. `writing` and
+`saw` only keep the judge's journal.
 
 If a circumstance can only be survived with a workaround in here, that is a defect of microos.
 """
@@ -20,10 +21,11 @@ import microos
 from microos import log
 from microos.db import Table
 from microos.kv import Bucket
-from tests.support.pairs.outside import card_provider, database_url, orders_placed
+from tests.support.pairs.journal import saw, writing
+from tests.support.pairs.outside import card_provider, database_url, mail_server, orders_placed
 
 RELEASE = int(os.environ.get("SHOP_RELEASE", "1"))
-"""The second release adds a field to the orders and a step to the checkout."""
+"""The second release adds a field to the orders, a step to the checkout and a handler's topic."""
 
 cart = microos.Service("cart", version=f"{RELEASE}.0")
 orders = microos.Service("orders", version=f"{RELEASE}.0")
@@ -44,6 +46,11 @@ def durable(name: str) -> Bucket[str]:
     return microos.current_node().kv.bucket(name, str, durable=True)
 
 
+async def file_under(record: str, order_id: str) -> None:
+    with writing(record, order_id):
+        await durable(record).put(order_id, "done")
+
+
 def current_user() -> str:
     identity = microos.current_call().identity
     if identity is None:
@@ -57,12 +64,14 @@ def current_user() -> str:
 @cart.rpc
 async def add(item: str) -> list[str]:
     carts = microos.current_node().kv.bucket("carts", list[str], durable=True)
-    return await carts.update(current_user(), lambda items: [*items, item], initial=[])
+    with writing("carts", item):
+        return await carts.update(current_user(), lambda items: [*items, item], initial=[])
 
 
 @cart.rpc(idempotent=True)
 async def note(item: str) -> list[str]:
-    await microos.current_node().kv.bucket("notes", str).put(item, current_user())
+    with writing("notes", item):
+        await microos.current_node().kv.bucket("notes", str).put(item, current_user())
     return []
 
 
@@ -92,14 +101,16 @@ class RefundedError(microos.RejectedError):
 @payment.rpc(idempotent=True, raises=[RefundedError])
 async def charge(order_id: str) -> None:
     await card_provider().request()
-    state = await durable("payments").update(order_id, lambda old: old or "done", initial="")
+    with writing("payments", order_id):
+        state = await durable("payments").update(order_id, lambda old: old or "done", initial="")
     if state == "undone":
         raise RefundedError(f"the order {order_id!r} has been refunded")
 
 
 @payment.task
 async def refund(order_id: str) -> None:
-    await durable("payments").update(order_id, lambda _: "undone", initial="")
+    with writing("refunds", order_id):
+        await durable("payments").update(order_id, lambda _: "undone", initial="")
 
 
 async def provider_status() -> None:
@@ -145,6 +156,9 @@ def is_deliverable(order_id: str) -> bool:
     return int(order_id.rpartition("-")[2]) % 4 != 0
 
 
+ORDER_TOPICS = ("order.placed", "order.insured") if RELEASE > 1 else ("order.placed",)
+
+
 @orders.lifespan
 async def table() -> AsyncIterator[Table[Order]]:
     db = microos.current_node().db
@@ -155,8 +169,11 @@ async def table() -> AsyncIterator[Table[Order]]:
 @orders.rpc(idempotent=True, scope="customer")
 async def place(order_id: str) -> list[str]:
     order = Order(order_id, current_user())
+    if RELEASE > 1:
+        order.is_insured = True  # type: ignore[attr-defined]
     try:
-        await table.get().create(order_id, order, publish={"order.placed": order})
+        with writing("orders", order_id):
+            await table.get().create(order_id, order, publish=dict.fromkeys(ORDER_TOPICS, order))
     except microos.ConflictError:
         pass  # This is a retry.
     else:
@@ -167,17 +184,24 @@ async def place(order_id: str) -> list[str]:
 
 @orders.rpc(idempotent=True, scope="customer")
 async def advertise(item: str) -> list[str]:
-    await microos.current_node().config.set(f"adverts.{item}", current_user())
+    with writing("adverts", item):
+        await microos.current_node().config.set(f"adverts.{item}", current_user())
     return []
 
 
-@orders.on("order.placed", group="checkout", durable=True)
-async def start_checkout(order: Order) -> None:
-    await microos.current_node().tasks.enqueue(checkout, order, id=f"checkout-{order.id}")
+@orders.on(*ORDER_TOPICS, group="checkout", durable=True)
+async def start_checkout(order: Order, topic: str) -> None:
+    saw("orders", order.id)
+    if topic == "order.insured":
+        await file_under("insurances", order.id)
+        return
+    with writing("checkouts", order.id):
+        await microos.current_node().tasks.enqueue(checkout, order, id=f"checkout-{order.id}")
 
 
 @orders.task(raises=[UndeliverableError, RefundedError])
 async def checkout(order: Order) -> None:
+    saw("checkouts", order.id)
     task = microos.current_task()
     await task.on_failure("refund", refund, order.id)
     await task.step("charge", charge, order.id)
@@ -186,14 +210,15 @@ async def checkout(order: Order) -> None:
     await task.step("ship", ship, order.id)
     await task.step("reward", reward, order)
     shipped = microos.current_node().events.topic("order.shipped", str)
-    await shipped.publish(order.id, key=order.id, id=order.id)
+    with writing("shipments", order.id):
+        await shipped.publish(order.id, key=order.id, id=order.id)
 
 
 async def ship(order_id: str) -> None:
     if not is_deliverable(order_id):
         raise UndeliverableError("we don't deliver there")
     with microos.span("ship"):
-        await durable("parcels").put(order_id, "done")
+        await file_under("parcels", order_id)
 
 
 async def reward(order: Order) -> None:
@@ -209,7 +234,8 @@ async def reward(order: Order) -> None:
                 raise microos.LeaseLostError(f"the token {new.token} is out of date")
             return new
 
-        await accounts.update(order.customer, fenced, initial=Points())
+        with writing("points", order.id):
+            await accounts.update(order.customer, fenced, initial=Points())
 
 
 @orders.task
@@ -227,14 +253,21 @@ async def take_stock(tick: datetime) -> None:
 
 @mail.task
 async def send(order_id: str, kind: str) -> None:
-    await durable(kind).put(order_id, "done")
+    saw(f"queued {kind}", order_id)
+    mail_server().connect()
+    await file_under(kind, order_id)
 
 
 @mail.on("order.shipped", group="mail", durable=True)
 async def confirm(order_id: str, event: microos.Event[str]) -> None:
     if event.cluster:  # Its own cluster sends the mails.
-        await durable("copies").put(order_id, "done")
+        await file_under("copies", order_id)
         return
+    saw("shipments", order_id)
+    mail_server().connect()  # It checks the address.
     tasks = microos.current_node().tasks
-    await tasks.enqueue(send, order_id, "mails", id=f"mail-{order_id}")
-    await tasks.enqueue(send, order_id, "reminders", id=f"remind-{order_id}", delay=REMINDER_DELAY)
+    with writing("queued mails", order_id):
+        await tasks.enqueue(send, order_id, "mails", id=f"mail-{order_id}")
+    with writing("queued reminders", order_id):
+        reminder_id = f"remind-{order_id}"
+        await tasks.enqueue(send, order_id, "reminders", id=reminder_id, delay=REMINDER_DELAY)

@@ -13,8 +13,9 @@ from tempfile import TemporaryDirectory
 
 from allpairspy import AllPairs
 
+from tests.support.pairs.balance import Problem
 from tests.support.pairs.books import ENDPOINTS, Loss, now
-from tests.support.pairs.judge import Problem, judge
+from tests.support.pairs.judge import judge
 from tests.system.pairs import mail
 from tests.system.pairs.circumstances import DATABASES, ENGINES, EVENTS, EXCLUDED_PAIRS, Engine
 from tests.system.pairs.sites import ROOT, SERVERS, OperatorError, Site

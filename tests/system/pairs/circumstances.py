@@ -10,13 +10,13 @@ import asyncio
 import os
 import signal
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 
 from tests.support.pairs.books import VISITOR_PATIENCE, Loss, now
-from tests.support.pairs.judge import prepare_for_restore
+from tests.support.pairs.records import prepare_for_restore
 from tests.support.servers.caches import running_cache, running_redis_cluster
 from tests.support.servers.databases import Server, running
 from tests.support.servers.kafka import running_kafka
@@ -39,6 +39,7 @@ class Engine:
     endpoints: Sequence[str] = ()
     """Those that need it while a visitor waits, which a cached function doesn't."""
     is_durable: bool = True
+    stores_events: bool = False
 
 
 def _all_buckets_on(*servers: Server) -> Engine:
@@ -55,7 +56,7 @@ def _memcached(stack: ExitStack) -> Engine:
 def _kafka(stack: ExitStack) -> Engine:
     """No visitor waits for it, because an order's event goes through the outbox."""
     server = stack.enter_context(running_kafka())
-    return Engine({"MICROOS_EVENT__BACKEND": server.url}, [server])
+    return Engine({"MICROOS_EVENT__BACKEND": server.url}, [server], stores_events=True)
 
 
 ENGINES: dict[str, Callable[[ExitStack], Engine]] = {
@@ -105,11 +106,12 @@ async def reload(site: Site, engine: Engine) -> None:
 async def outage(site: Site, engine: Engine) -> None:
     """The engine crashes, and comes back with what it has on disk."""
     failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
-    if not engine.is_durable:  # "A restart loses everything", says `docs/guides/engines.md`.
-        site.books.declare(Loss.IN_MEMORY_KEYS, -inf, now())
     for server in engine.servers:
         server.stop()
+    if not engine.is_durable:
+        site.books.declare(Loss.CACHED_KEYS, -inf, now())
     await asyncio.sleep(12.0)
+    await site.operate(site.books.read_doctor)
     async with site.reloading:  # However slowly new workers start, they meet the outage.
         await asyncio.gather(*[asyncio.to_thread(server.start) for server in engine.servers])
     failing.until = now() + RECOVERY
@@ -117,9 +119,10 @@ async def outage(site: Site, engine: Engine) -> None:
 
 @event
 async def restore(site: Site, engine: Engine) -> None:
-    """Something has damaged the data, so it is taken back to a backup with events."""
-    lost = await site.operate(lambda node: prepare_for_restore(site.books, node))
-    await site.command("backup", "--events", "backup")
+    """Something has damaged the data, so it is taken back to a backup."""
+    outside = ["mails", "events"] if engine.stores_events else ["mails"]
+    lost = await site.operate(lambda node: prepare_for_restore(site.books, node, outside))
+    await site.command("backup", "backup")
     await asyncio.sleep(4.0)
     async with site.reloading:  # The operator sees a deployment through first.
         failing = site.books.declare(Loss.REQUESTS, now())
@@ -127,6 +130,25 @@ async def restore(site: Site, engine: Engine) -> None:
     await site.ready()
     lost.until, failing.until = now(), now() + RECOVERY
     await site.start_newsletter()  # The runbook says to look after the tasks that were running.
+
+
+@event
+async def kill(site: Site, engine: Engine) -> None:
+    """`kill -9` hits a worker, then the agent, and then every process. None of them loses data."""
+    async with site.reloading:
+        failing = site.books.declare(Loss.REQUESTS, now())
+        for role in ("worker", "agent"):
+            await site.ready()
+            for pid in sorted(site.pids_of(role))[:1]:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            await asyncio.sleep(3.0)
+        await site.ready()
+        await asyncio.sleep(3.0)
+        site.kill_and_restart()
+        await site.ready()
+    failing.until = now() + RECOVERY
+    await site.start_newsletter()  # It must not run twice, so it has failed.
 
 
 @event

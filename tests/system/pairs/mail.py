@@ -16,6 +16,7 @@ from typing import Any
 import sqlalchemy
 
 import microos.blocking
+from tests.support.pairs.journal import saw, writing
 from tests.support.pairs.outside import database_url
 from tests.support.pairs.shop import RELEASE, REMINDER_DELAY
 
@@ -38,6 +39,7 @@ def database() -> Iterator[tuple[sqlalchemy.Engine, Any]]:
 
 @mail.on("order.shipped", group="mail", durable=True)
 def confirm(order_id: str) -> None:
+    saw("shipments", order_id)
     engine, outbox = database.get()
     is_django = "mysite.settings" in sys.modules
     if is_django:
@@ -56,7 +58,8 @@ def confirm(order_id: str) -> None:
 
 @mail.task
 def send(order_id: str, kind: str) -> None:
-    microos.blocking.current_node().kv.bucket(kind, str, durable=True).put(order_id, "done")
+    with writing(kind, order_id):
+        microos.blocking.current_node().kv.bucket(kind, str, durable=True).put(order_id, "done")
 
 
 @mail.task(at_most_once=True, timeout=3600.0)

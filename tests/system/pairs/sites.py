@@ -22,7 +22,9 @@ import httpx
 import microos.aio
 from microos._hosting.workers.siblings import live_processes
 from tests.support.pairs import judge
+from tests.support.pairs.balance import Problem
 from tests.support.pairs.books import GUEST, PASSWORD, USERS, Books, Customers, now
+from tests.support.pairs.journal import Entry, read_journal
 from tests.support.processes import free_port
 from tests.system.pairs.mail import newsletter
 
@@ -85,7 +87,7 @@ class Site:
         self.random = Random(seed)
         self.books = Books()
         self.customers = Customers(self.name, self.books, self._send, self.random)
-        self.incidents: list[judge.Problem] = []
+        self.incidents: list[Problem] = []
         """What the server itself has told the operator."""
         self.startup_time = 0.0
         """Seconds that the first start has taken, which shows how busy the machine is."""
@@ -98,6 +100,7 @@ class Site:
             **variables,
             "MICROOS_DATA_DIR": str(folder / "data"),
             "MICROOS_SECRET": SECRET,
+            "SHOP_JOURNAL": str(folder / "journal"),
             "PYTHONPATH": str(ROOT),
         }
         # The judge recognizes the application's frames in a traceback by this folder's name.
@@ -118,6 +121,7 @@ class Site:
         """Start the site and sign up its users. Kill all of its processes in the end."""
         shutil.copytree(Path(__file__).with_name("mysite"), self._code / "mysite")
         (self._code / "gunicorn.conf.py").write_text("import microos.blocking\n")
+        (self._folder / "journal").touch()
         self.install(release=1)
         if "mysite.wsgi" in self._command:
             await asyncio.to_thread(self._migrate)
@@ -169,7 +173,7 @@ class Site:
                 self._start_server()
 
     def _report(self, symptom: str, details: str) -> None:
-        if (problem := judge.Problem(self.name, symptom, details)) not in self.incidents:
+        if (problem := Problem(self.name, symptom, details)) not in self.incidents:
             self.incidents.append(problem)
 
     async def _sign_up(self, user: str) -> None:
@@ -217,6 +221,9 @@ class Site:
         output = await self._run(sys.executable, "-c", READ_INVOICES, *order_ids)
         invoices: dict[str, str] = json.loads(output)
         return invoices
+
+    def journal(self) -> Sequence[Entry]:
+        return read_journal(self._folder / "journal")
 
     def tracebacks(self) -> list[str]:
         """Return the tracebacks of all processes, which inherit the server's output."""
@@ -271,8 +278,11 @@ class Site:
         return result.stdout
 
     def _workers(self) -> set[int]:
+        return self.pids_of("worker")
+
+    def pids_of(self, role: str) -> set[int]:
         processes = live_processes(self._folder / "data")
-        return {each.pid for each in processes if each.role == "worker" and each.node_id}
+        return {each.pid for each in processes if each.role == role and each.node_id}
 
     async def _probe(self) -> httpx.Response:
         try:
@@ -320,6 +330,12 @@ class Site:
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
             signalled |= pids
+
+    def kill_and_restart(self) -> None:
+        """Kill every process, and start the server again before the supervisor can complain."""
+        self.signal_all(signal.SIGKILL)
+        self._servers[-1].wait()
+        self._start_server()
 
     async def start_newsletter(self) -> None:
         """Start the long `def` task, in place of any earlier one, and wait until it runs."""

@@ -16,7 +16,13 @@ from tests.system.pairs.circumstances import DATABASES, ENGINES, EVENTS, EXCLUDE
 from tests.system.pairs.known import DEFECTS
 from tests.system.pairs.sites import SERVERS
 
-ALONE = ("gunicorn reload", "uvicorn reload", "uvicorn redis outage", "gunicorn restore")
+ALONE = (
+    "gunicorn reload",
+    "uvicorn reload",
+    "uvicorn redis outage",
+    "gunicorn restore",
+    "gunicorn kill",
+)
 """In the covering array, these events have partners whose known defects would hide their own."""
 
 
