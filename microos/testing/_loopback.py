@@ -65,8 +65,8 @@ class nodes:
     """A context manager that runs a cluster inside this process.
 
     Entering the block waits until all nodes are ready and have discovered each other, and returns
-    them as a `LocalCluster`. The nodes are named `n0`, `n1` and so on. They accept durable writes even
-    though they have no data directory, and run `def` tasks in threads, so that mocks work.
+    them as a `LocalCluster`. The nodes are named `n0`, `n1` and so on. They accept durable writes
+    although they have no data directory, and run `def` tasks in threads, so that mocks work.
     As in production, a task that a child process couldn't import raises `SettingsError`.
 
     With `async with`, the nodes have the API of the running library, asyncio or trio, and

@@ -464,7 +464,7 @@ def test_the_last_node_warns_if_it_drops_restored_buckets(has_data_dir: bool) ->
         if has_data_dir:
             cluster.start(0)
         else:
-            cluster.start(0, data_dir=None)
+            cluster.start(0, data_dir=None, kv={"require_data_dir": False})
         await cluster.ready()
         await cluster[0].restore(backups[0])
         await cluster.stop(0)
