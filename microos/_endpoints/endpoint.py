@@ -87,6 +87,8 @@ class TypedContract:
     """Whether a stub is that of a task, or None if it may be either called or enqueued."""
     cluster: str | None = None
     """The cluster that `in_cluster` has named for a stub's calls."""
+    wrapped = ""
+    """For a stub of a task that runs many functions, the one that it stands for."""
     takes_secrets = False
     """Whether the type of a parameter is known to contain a secret, such as a `SecretStr`."""
     positions: Mapping[str, float] | None = None

@@ -12,9 +12,9 @@ from microos.task._inspector import TaskReading
 from microos.task._summary import TaskCounts
 from microos.task._table import SHARE_OF_FREE_SPACE
 
-QUOTA_WARNING = 0.9
+QUOTA_WARNING = 0.5
 QUOTA_CRITICAL = 0.99
-"""The fractions of its share of the quota at which a function's backlog is reported."""
+"""The fractions of their room at which a backlog, failures and remembered IDs are reported."""
 
 OVERDUE_TIME = 60.0
 """Seconds by which a tick may be late, which covers the failover of a schedule's instance."""
@@ -244,7 +244,7 @@ def _check_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         return  # No function has a backlog.
 
     fraction_used = tasks.largest_size / _largest_backlog_limit(tasks)
-    if fraction_used > QUOTA_WARNING:
+    if fraction_used >= QUOTA_WARNING:
         # The name is blank if the caller isn't allowed to see that function.
         function = tasks.largest or "one function"
         yield Finding(
@@ -271,6 +271,36 @@ def _largest_backlog_limit(tasks: TaskReading) -> float:
     return max(1.0, limit)
 
 
+def _check_room_for_failures(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for name, fraction_used in sorted(snapshot.tasks.failures_used.items()):
+        if fraction_used >= QUOTA_WARNING:
+            yield Finding(
+                check="task_quota",
+                level="critical" if fraction_used > QUOTA_CRITICAL else "warning",
+                kind="task",
+                subject=name,
+                problem=f"the failed tasks of {name} use {min(fraction_used, 1):.0%} of their "
+                "room, beyond which enqueuing it fails",
+                advice=f"fix the cause and run `microos task bulk retry {name} failed`, or give "
+                f"them up with `microos task bulk delete {name} failed`",
+            )
+
+
+def _check_room_for_ids(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    fraction_used = snapshot.tasks.ids_used
+    if fraction_used >= QUOTA_WARNING:
+        yield Finding(
+            check="task_quota",
+            level="critical" if fraction_used > QUOTA_CRITICAL else "warning",
+            kind="cluster",
+            subject="task.remembered_ids",
+            problem=f"the task IDs of the last hour use {min(fraction_used, 1):.0%} of "
+            "`task.remembered_ids`, beyond which enqueuing with a new `id` fails",
+            advice="leave `id` out where a duplicate does no harm, or raise `task.remembered_ids` "
+            "on the voters",
+        )
+
+
 def _check_remembered_ids(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     if snapshot.tasks.forgot_ago < FORGOTTEN_WINDOW:
         yield Finding(
@@ -287,6 +317,8 @@ def _check_remembered_ids(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 
 TASK_RULES = (
     _check_quota,
+    _check_room_for_failures,
+    _check_room_for_ids,
     _check_remembered_ids,
     _check_postponed,
     _check_schedules,

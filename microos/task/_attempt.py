@@ -351,6 +351,7 @@ class LocalAttempt:
             data=_pack(error),
             traceback=self._function.endpoint.format_traceback(raised),
             has_declared_error=is_ordinary,
+            is_handled=getattr(error, "is_handled_by_framework", False) is True,
             ending_steps=() if self._steps is None else self._steps.rejections.ending_steps(cause),
         )
         return AttemptEnd(outcome, raised, may_retry=self._may_retry(raised))

@@ -56,6 +56,11 @@ class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The account that sent the request through the HTTP API or a command, if any."""
     is_being_cancelled: bool = False
     """Whether the next operation cancels this row's task, so that nothing may reject the row."""
+    wrapped: _Label = ""
+    """The application's function, if `name` runs many, as a queue of `django.tasks` does.
+
+    Each of them has its own room for failures (`_failures.py`).
+    """
 
 
 class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -182,6 +187,8 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
         tuple[_StepName, ...], msgspec.Meta(max_length=limits.TASK_STEPS_MAX)
     ] = ()
     """The steps whose rejections have led to the exception."""
+    is_handled: bool = False
+    """Whether a framework has dealt with the exception, so that the failed task needn't be kept."""
 
     @property
     def is_decline(self) -> bool:
@@ -251,6 +258,10 @@ class TaskBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ]
     time: UnixTime
     """The sender's clock. It dates what the batch causes, but never makes anything due."""
+    reserved: str = ""
+    """Unused. Old log entries may have a string in this position."""
+    keeps_failures: bool = False
+    """See `TaskTableState.keeps_failures`."""
 
 
 # What a cron ticker decides (`_schedules.py`).
@@ -282,6 +293,10 @@ class AdvanceSchedule(msgspec.Struct, frozen=True, array_like=True, tag=3):
     next_tick: UnixTime
     missed: Annotated[int, msgspec.Meta(ge=0, le=limits.CRON_MISSED_MAX)] = 0
     run: ScheduledRun | None = None
+    reserved: str = ""
+    """Unused. Old log entries may have a string in this position."""
+    keeps_failures: bool = False
+    """See `TaskTableState.keeps_failures`."""
 
 
 # What the leader decides.
@@ -304,12 +319,16 @@ class AdvanceTasks(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The sessions of the workers that gossip doesn't consider alive."""
     reviews_schedules: bool = False
     """Only false in the logs of 0.6, which forgot a schedule 30 days after its next tick."""
+    keeps_failures: bool = False
+    """See `TaskTableState.keeps_failures`."""
 
 
 class ExpireTasks(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Remove the tasks that have finished more than `result_ttl` ago."""
 
     reading: ClockReading
+    keeps_failures: bool = False
+    """See `TaskTableState.keeps_failures`."""
 
 
 class SettleDelayedEvents(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -334,18 +353,23 @@ Verdict = Literal[
     "stale",
     "too_large",
     "forbidden",
+    "failures_full",
+    "ids_full",
 ]
 """The outcome of an operation. A `deferred` one had no effect, and must be submitted again."""
 
 ACCEPTED: tuple[Verdict, ...] = ("done", "ignored")
 """The verdicts for a task that has been enqueued, now or earlier."""
 
+NO_ROOM: tuple[Verdict, ...] = ("full", "failures_full", "ids_full")
+"""The verdicts for a request that lacks room in the quota, among failures, or for its ID."""
+
 
 class TaskVerdicts(msgspec.Struct, frozen=True, array_like=True, tag=1):
     verdicts: tuple[Verdict, ...] = ()
     largest: str = ""
-    """If a verdict is `full`, the function or topic whose backlog takes the most space."""
+    """If a verdict is `full`, the function or topic that takes the most of the quota."""
 
     @property
     def lacks_room(self) -> bool:
-        return "full" in self.verdicts
+        return any(verdict in self.verdicts for verdict in NO_ROOM)

@@ -164,6 +164,7 @@ class _Ticker:
             # Without a further tick, `next_tick` returns infinity, which a command can't carry.
             next_tick=min(self._expression.next_tick(now), TIME_MAX - 1),
             missed=missed,
+            keeps_failures=True,
         )
         if tick is None:
             verdict = await self._commit(command)
@@ -181,7 +182,7 @@ class _Ticker:
         if has_moved_cursor and missed:
             self._warn(missed, "no instance of the service could enqueue them in time")
         if verdict == "overlapped":
-            self._warn(1, "the previous run hasn't finished")
+            self._warn(1, "an earlier run is still queued or running")
 
     def _settle(self, stored: ScheduleRecord, now: float) -> tuple[float | None, int]:
         """Return the tick to run, if any, and the number of ticks that won't be run."""

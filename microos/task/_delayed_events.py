@@ -25,11 +25,11 @@ from microos._kernel.writes.batches import in_batches
 from microos.errors import MicroosError, OverloadedError, RejectedError, UncertainError
 from microos.event._record import EventRecord, decode_record
 from microos.event._writer import EventWriter
-from microos.task._commands import DelayEvent, SettleDelayedEvents
+from microos.task._commands import NO_ROOM, DelayEvent, SettleDelayedEvents
 from microos.task._record import TaskRecord
 from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore
-from microos.task._submission import due_time, new_id, quota_error
+from microos.task._submission import due_time, new_id, room_error
 from microos.task._table import first_time, keys_until
 from microos.task._timer import RETRY_BACKOFF, TIMEOUT, RepeatedWarnings, sleep_until_due
 
@@ -78,8 +78,9 @@ class DelayedEvents:
                 result = await self._store.submit(batch, timeout)
                 if result.lacks_room:
                     # The state machine stores no event after the first one that doesn't fit.
-                    stored += sum(verdict != "full" for verdict in result.verdicts)
-                    raise quota_error(f"cannot delay an event on {topic!r}", result)
+                    stored += sum(verdict not in NO_ROOM for verdict in result.verdicts)
+                    problem = f"cannot delay an event on {topic!r}"
+                    raise room_error(problem, topic, result.verdicts[-1], result.largest)
             except MicroosError as error:
                 if not stored:
                     raise

@@ -25,6 +25,8 @@ NAMES_MAX = 1 << 16
 
 DIGEST_SIZE = 16
 
+SAMPLED_BUCKETS = 64
+
 _entry = Struct("<16sH?I")
 """The hash of a key, its function's number, whether it succeeded, and when it finished."""
 
@@ -91,6 +93,13 @@ class FinishedIds:
         (bucket_number,) = _bucket_number.unpack_from(self.state.order)
         *_, finished_at = _entry.unpack_from(self.state.buckets[bucket_number])
         return float(finished_at)
+
+    def estimate_newer(self, time: float) -> int:
+        """Return about how many of the tasks have finished after a time, judging by a sample."""
+        buckets = list(self.state.buckets.values())
+        sample = buckets[:: max(1, len(buckets) // SAMPLED_BUCKETS)]
+        times = [entry[-1] for bucket in sample for entry in _entry.iter_unpack(bucket)]
+        return len(self) * sum(each > time for each in times) // max(1, len(times))
 
     def remove_oldest(self) -> None:
         state = self.state

@@ -239,8 +239,8 @@ class TaskHandle(Handle, Generic[R]):
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Returns:
-            False if there was nothing to do, because the task is in another state or its arguments
-            had to make room.
+            False if there was nothing to do, because the task is in another state, or was
+            finished and its arguments had to make room.
 
         Raises:
             LimitError: If the function's backlog has used up its share of `task.quota`.
@@ -338,7 +338,7 @@ class TaskHandle(Handle, Generic[R]):
         if "forbidden" in result.verdicts:
             raise _forbidden_error(action, self.id)
         if result.lacks_room:
-            raise quota_error(f"cannot retry task {self.id!r}", result)
+            raise quota_error(f"cannot retry task {self.id!r}", result.largest)
         return "done" in result.verdicts
 
     async def _writable_name(self, timeout: float) -> str:
@@ -426,7 +426,7 @@ class TaskHandle(Handle, Generic[R]):
         lookup = TaskLookup(self._reference, wants_record)
         if not await self._is_expected(deadline):
             found = await self._store.find(lookup, deadline)
-            if found is not None or not self._may_be_in_outbox:
+            if (found is not None and not found.is_id_free) or not self._may_be_in_outbox:
                 self._has_been_queued |= found is not None
                 return found, False
 
@@ -435,7 +435,8 @@ class TaskHandle(Handle, Generic[R]):
         while True:
             rows = await self._store.outboxes.not_received(self._reference, deadline)
             found = await self._store.find(lookup, deadline)
-            row = superseding(rows, None if found is None else found.status.state)
+            state = None if found is None or found.is_id_free else found.status.state
+            row = superseding(rows, state)
             if row is None:
                 self._has_been_queued |= found is not None
                 return found, False

@@ -120,6 +120,7 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     quota: int = 0
     size: int = 0
     backlog_size: int = 0
+    """The part of `size` that can't be evicted."""
     largest: str = ""
     """The function or topic with the largest backlog."""
     largest_size: int = 0
@@ -140,6 +141,10 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     """The names of the nodes that only get trial tasks, by function."""
     unfit_workers: dict[str, dict[str, int]] = {}
     """For the functions in `workers`, the ranks above 0 by node name."""
+    failures_used: dict[str, float] = {}
+    """How full the room for failures is, from 0 to 1 or beyond, for the fullest functions."""
+    ids_used: float = 0.0
+    """The same for the application's own IDs."""
 
 
 _decode_question: Decoder[TaskQuestion] = Decoder(TaskQuestion)
@@ -224,6 +229,9 @@ class TaskInspector:
             schedules=schedules,
             largest=largest,
             postponed=postponed,
+            failures_used={
+                name: each for name, each in reading.failures_used.items() if may_see(name)
+            },
         )
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
@@ -278,8 +286,10 @@ class TaskInspector:
             unfit_workers={name: self._unfit_workers(name) for name in workers},
             failing_workers=self._failing_workers(),
             quota=table.state.limits.quota,
-            size=table.size,
-            backlog_size=table.backlog_size,
+            size=table.used,
+            backlog_size=table.state.limits.quota - table.free,
+            failures_used=self._failures_used(),
+            ids_used=table.fraction_of_ids_used(self._store.uptime()),
             largest=largest,
             largest_size=table.backlogs[largest],
             postponed=sorted(postponed_topics),
@@ -287,6 +297,14 @@ class TaskInspector:
             forgot_ago=self._seconds_since_id_forgotten(),
             forgotten_age=table.state.forgotten_age,
         )
+
+    def _failures_used(self) -> dict[str, float]:
+        table = self._state_machine.tasks
+        used: dict[str, float] = {}
+        for name, wrapped in table.failures.sizes:
+            fraction = table.failures.fraction_used((name, wrapped), table.state.limits.quota)
+            used[name] = max(fraction, used.get(name, 0.0))
+        return {name: used[name] for name in nlargest(NAMES_MAX, used, key=used.__getitem__)}
 
     def _workers_by_function(self) -> dict[str, tuple[str, ...]]:
         """Return the nodes that each function's tasks may go to, for the health rules.

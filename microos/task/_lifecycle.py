@@ -5,10 +5,20 @@ enqueue ─▶ blocked ─▶ scheduled ─▶ queued ─▶ running ─▶ succ
                                      └ retrying ◀  └──▶ cancelled
 """
 
+from collections.abc import Callable
+
 from microos.task._commands import Verdict
 from microos.task._dependencies import Dependencies
 from microos.task._entry import CurrentEntry
-from microos.task._record import DECLARED_ERROR, TIME_MAX, TaskRecord, TaskRouting, TaskState, id_of
+from microos.task._record import (
+    DECLARED_ERROR,
+    TIME_MAX,
+    TaskRecord,
+    TaskRouting,
+    TaskState,
+    id_of,
+    is_scheduled_run,
+)
 from microos.task._sagas import Sagas
 from microos.task._table import TaskTable, keys_until
 
@@ -19,16 +29,22 @@ HISTORY_MAX = 32
 """The number of attempts that a task lists, which covers the default budgets."""
 
 SUBQUEUES_MAX = 64
-SUBQUEUE_WAIT = 5.0
-"""Seconds that a task waits if it needs one subqueue too many. An assignment visits them all."""
+REQUEUE_WAIT = 5.0
+"""Seconds that a task waits if it can't be queued yet (see `Lifecycle.requeue`)."""
 
 _DECLARED_FATE = "has ended with a declared error"
 
 
 class Lifecycle:
     def __init__(
-        self, entry: CurrentEntry, tasks: TaskTable, dependencies: Dependencies, sagas: Sagas
+        self,
+        entry: CurrentEntry,
+        tasks: TaskTable,
+        dependencies: Dependencies,
+        sagas: Sagas,
+        would_overlap: Callable[[str, TaskRecord], bool],
     ) -> None:
+        self._would_overlap = would_overlap
         self._entry = entry
         self._tasks = tasks
         self._dependencies = dependencies
@@ -106,20 +122,22 @@ class Lifecycle:
             self.expire(key, self._tasks[key])
         for key in keys_until(self._tasks.delayed_tasks, now, RELEASES_MAX):
             task = self._tasks[key]
-            self.requeue(task)
+            self.requeue(key, task)
             self._tasks.put(key, task)
 
-    def requeue(self, task: TaskRecord) -> None:
-        """Mark a task as queued, in its old place, unless that would open too many subqueues.
+    def requeue(self, key: str, task: TaskRecord) -> None:
+        """Mark a task as queued, in its old place, or else have it retried a little later.
 
         Tasks that the same workers have declined share a subqueue, and every assignment visits all
-        subqueues. A task that would exceed their limit is retried a little later instead.
+        subqueues, so a task that would exceed their limit has to wait. So does a schedule's run
+        while another one is under way.
         """
         subqueues = self._tasks.queues.get(task.name, {})
         was_declined = bool(task.routing.declines.fingerprints)
-        if was_declined and task.subqueue not in subqueues and len(subqueues) >= SUBQUEUES_MAX:
+        needs_subqueue = was_declined and task.subqueue not in subqueues
+        if (needs_subqueue and len(subqueues) >= SUBQUEUES_MAX) or self._would_overlap(key, task):
             task.state = "retrying"
-            task.due = min(self._entry.wall_time + SUBQUEUE_WAIT, TIME_MAX - 1.0)
+            task.due = min(self._entry.wall_time + REQUEUE_WAIT, TIME_MAX - 1.0)
         else:
             task.state = "queued"
 
@@ -151,7 +169,14 @@ class Lifecycle:
             discarded = self._sagas.settle_compensations(key, task)
             for compensation_key in discarded:
                 self._announce_end(compensation_key, None)
+        is_kept = state != "succeeded" and self._tasks.is_kept(task)
+        if is_kept:
+            self._tasks.shorten_errors_if_full(key, task)
         self._tasks.put(key, task)
+        if is_kept and is_scheduled_run(key, task):
+            self._tasks.remove_old_failed_runs(task.name, keep=key)
+        elif state == "succeeded":
+            self._tasks.note_success(key, self._entry.serial)
         self._entry.work += len(task.after)
         self._announce_end(key, _state_for_dependents(task))
 

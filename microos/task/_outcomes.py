@@ -13,7 +13,7 @@ from microos.task._commands import (
 from microos.task._entry import CurrentEntry
 from microos.task._lifecycle import RELEASES_MAX, Lifecycle
 from microos.task._placement import Placement
-from microos.task._record import DECLARED_ERROR, WAITING, TaskRecord, TaskRouting, task_key
+from microos.task._record import DECLARED_ERROR, HANDLED, WAITING, TaskRecord, TaskRouting, task_key
 from microos.task._sagas import Sagas
 from microos.task._table import TaskTable, keys_until
 from microos.task._worker_table import AssignedAttempt, WorkerTable
@@ -256,12 +256,14 @@ class AttemptOutcomes:
             task.steps = tuple([each for each in task.steps if each.name not in ending_steps])
             if outcome.has_declared_error:
                 reason = DECLARED_ERROR
+            elif outcome.is_handled:
+                reason = HANDLED
 
         self._lifecycle.finish(key, task, "failed", error, reason)
 
     def _wait_again(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
         if outcome.retry_at is None:
-            self._lifecycle.requeue(task)
+            self._lifecycle.requeue(key, task)
         else:
             task.state = "retrying"
             task.due = outcome.retry_at

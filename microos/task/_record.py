@@ -24,6 +24,9 @@ FINISHED = ("succeeded", "failed", "cancelled")
 DECLARED_ERROR = "declared_error"
 """The `TaskRecord.reason` of a task that an error from its or a dependency's `raises` has ended."""
 
+HANDLED = "handled"
+"""The `TaskRecord.reason` of a task whose exception a framework has dealt with, as Celery does."""
+
 TIME_MAX = 1 << 37
 """The latest Unix time that can be stored, which is in the year 6325."""
 
@@ -74,6 +77,11 @@ def is_event_key(key: str) -> bool:
 def id_of(key: str) -> str:
     """Return the ID in a task's key."""
     return key.partition("\0")[2]
+
+
+def is_scheduled_run(key: str, task: "TaskRecord") -> bool:
+    """Return whether a cron schedule has enqueued a task, which shows in its generated ID."""
+    return "@" in key and not task.has_own_id and id_of(key).startswith(f"{task.name}@")
 
 
 def has_json_arguments(body: bytes) -> bool:
@@ -430,7 +438,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     data: bytes = b""
     """The encoded result, or the `FailureFrame` of the exception that failed the task."""
     is_held: bool = False
-    """Whether the function rejected the arguments. Such a task never ran, so it doesn't expire."""
+    """Whether the function rejected the arguments, so that the task never ran."""
 
     was_handed_back: bool = False
     """Whether a worker has failed to start a child process for the next attempt."""
@@ -451,6 +459,9 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
 
     progress_data: bytes = b""
     """What the latest attempt has reported (`_progress.py`)."""
+
+    wrapped: str = ""
+    """See `EnqueueTask.wrapped`. Format 6 lacks it, so it is only encoded if it isn't empty."""
 
     @property
     def origin(self) -> TaskOrigin:
@@ -524,6 +535,7 @@ _tail_of = attrgetter(*TaskRecord.__struct_fields__[_TAIL_START:])
 _EMPTY_TAIL = _tail_of(TaskRecord(""))
 _EMPTY_TAIL_SIZE = sum(len(encode(each)) for each in _EMPTY_TAIL)
 _SHORT_HEADER = encode([None] * _TAIL_START)[:_ARRAY_HEADER_SIZE]
+_UNWRAPPED_HEADER = encode([None] * (len(TaskRecord.__struct_fields__) - 1))[:_ARRAY_HEADER_SIZE]
 
 
 def encode_task(task: TaskRecord) -> bytes:
@@ -531,9 +543,11 @@ def encode_task(task: TaskRecord) -> bytes:
 
     Sizes decide what fits the quota, so another encoding would change how stored entries replay.
     """
-    # Either result is a copy, which is half the size, because the encoder over-allocates.
+    # Each result is a copy, which is half the size, because the encoder over-allocates.
     data = memoryview(encode(task))
-    if _tail_of(task) != _EMPTY_TAIL:
+    if task.wrapped:
         return bytes(data)
     # Cut the empty fields off the MessagePack array, and give it a header with the lower count.
+    if _tail_of(task) != _EMPTY_TAIL:
+        return _UNWRAPPED_HEADER + data[_ARRAY_HEADER_SIZE:-1]
     return _SHORT_HEADER + data[_ARRAY_HEADER_SIZE:-_EMPTY_TAIL_SIZE]

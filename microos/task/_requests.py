@@ -10,9 +10,12 @@ from microos.task._lifecycle import RELEASES_MAX, Lifecycle
 from microos.task._record import (
     FINISHED,
     WAITING,
+    CompensatedTask,
     TaskRecord,
     TaskReference,
     TaskRouting,
+    id_of,
+    is_scheduled_run,
     receipt_key,
     task_key,
 )
@@ -40,7 +43,11 @@ class TaskRequests:
         """Store a task, unless its ID is taken or its dependencies are invalid."""
         key = task_key(request.name, request.id)
         existing = self._tasks.recall(key)
-        if existing is not None and not existing.frees_id:
+        is_failure_in_way = existing is not None and self._tasks.is_id_free(
+            existing, self._entry.uptime
+        )
+        is_taken = existing is not None and not existing.frees_id and not is_failure_in_way
+        if existing is not None and is_taken:
             if existing.name != request.name:
                 return "conflict"
             is_part_of_saga = existing.is_saga or existing.compensates is not None
@@ -68,8 +75,58 @@ class TaskRequests:
             after=tuple(dependency_keys),
             routing=TaskRouting(request.region),
             account=request.account,
+            wrapped=request.wrapped,
         )
-        return self._lifecycle.admit(key, task, needs_room=not request.is_being_cancelled)
+        needs_room = not request.is_being_cancelled
+        if needs_room and not is_taken:  # A replacement adds neither a task nor an ID.
+            if self._tasks.has_too_many_failures(task) and not is_scheduled_run(key, task):
+                return "failures_full"
+            if task.has_own_id and not self._tasks.make_room_for_id(self._entry.uptime):
+                return "ids_full"
+        if is_failure_in_way:
+            if needs_room and self._tasks.exceeds_share(key, task):
+                return "full"  # A refused request mustn't change the failure's ID.
+            self._rename_failure(key)
+            needs_room = False
+        return self._lifecycle.admit(key, task, needs_room=needs_room)
+
+    def unused_id(self, name: str, wanted: str) -> str:
+        """Return an ID for a function's task, with a suffix if another task has taken it."""
+        id = wanted
+        while self._tasks.knows(task_key(name, id)) and not self._entry.has_worked_enough:
+            self._entry.work += 1
+            id = self._with_suffix(wanted)
+        return id
+
+    def _with_suffix(self, id: str) -> str:
+        # The ID is shortened to leave room for `#` and a serial number of up to 19 digits.
+        return f"{id[: limits.TASK_ID_LENGTH - 20]}#{self._entry.next_serial()}"
+
+    def _rename_failure(self, key: str) -> None:
+        """Move a kept failure to an ID with a suffix, along with the references to it."""
+        task = self._tasks[key]
+        new_key = key
+        while self._tasks.knows(new_key):
+            new_key = task_key(task.name, self._with_suffix(id_of(key)))
+        task.retried_origin = task.origin
+        task.serial = self._entry.next_serial()
+        self._tasks.put(new_key, task)
+        self._tasks.remove(key)
+
+        old_name = CompensatedTask(id_of(key), task.name)
+        for each in task.compensations:
+            compensation = self._tasks.get(each.key)
+            if compensation is not None and compensation.compensates == old_name:
+                self._entry.work += self._tasks.work_to_read(each.key)
+                compensation.compensates = CompensatedTask(id_of(new_key), task.name)
+                self._tasks.put(each.key, compensation)
+        # The success of the new task mustn't let the old one's dependents run.
+        for dependent_key in sorted(self._tasks.failures.dependents.get(key, ())):
+            self._entry.work += self._tasks.work_to_read(dependent_key)
+            dependent = self._tasks[dependent_key]
+            unmet = self._tasks.unmet_dependencies(dependent)
+            dependent.after = tuple([new_key if each == key else each for each in unmet])
+            self._tasks.put(dependent_key, dependent)
 
     def enqueue_once(self, request: EnqueueTask) -> Verdict:
         """Enqueue an outbox's row at most once, by remembering its receipt.
@@ -173,7 +230,7 @@ class TaskRequests:
             enqueued=self._entry.wall_time,
             has_own_id=task.has_own_id,
             priority=task.priority,
-            after=task.after,
+            after=self._tasks.unmet_dependencies(task),
             attempts=task.attempts,
             history=task.history,
             routing=task.routing,
@@ -181,6 +238,7 @@ class TaskRequests:
             steps=task.steps,
             compensates=task.compensates,
             retried_origin=task.origin,
+            wrapped=task.wrapped,
         )
         return self._lifecycle.admit(key, fresh)
 

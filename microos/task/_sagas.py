@@ -13,8 +13,8 @@ Invariants:
 - A cancelled attempt holds its compensations back until it has stopped or lost its lease
   (`AssignedAttempt.compensations`).
 - Nothing but the success of its task removes a blocked compensation, so the chain never breaks.
-- A compensation takes its space when it is registered, and keeps it until it has succeeded or been
-  deleted. Releasing it and retrying it need no more.
+- A compensation needs room when it is registered, and is kept until it has succeeded or been
+  deleted. Releasing it and retrying it are never refused.
 
 Source: Garcia-Molina and Salem, "Sagas" (SIGMOD 1987).
 """
@@ -101,6 +101,8 @@ class Sagas:
             compensates=CompensatedTask(request.id, request.name),
             next_compensation=task.compensations[-1].key if task.compensations else "",
         )
+        if self._tasks.has_too_many_failures(compensation):
+            return "failures_full"
         if self._tasks.exceeds_share(key, compensation, RUNNING_SHARE_OF_FREE_SPACE):
             return "full"
         self._tasks.put(key, compensation)

@@ -4,6 +4,9 @@ A schedule has a *cursor*: the time up to which its ticks have been settled. One
 the cursor and enqueues the run, provided that nobody else has moved the cursor first, so no tick is
 enqueued twice. The command's sender (`_cron_ticker.py`) evaluates the expression, because replicas
 may have different time zone databases, or none.
+
+Failures never stop the ticks. A run that is waiting for a retry lets later ones start, and unless
+the schedule allows overlap, its retry then waits for a gap between them.
 """
 
 from math import inf
@@ -11,9 +14,18 @@ from math import inf
 import msgspec
 
 from microos._base import limits
-from microos.task._commands import AdvanceSchedule, EnqueueTask, ScheduledRun, ScheduleSpec, Verdict
+from microos.task._commands import AdvanceSchedule, EnqueueTask, ScheduleSpec, Verdict
 from microos.task._entry import CurrentEntry
-from microos.task._record import FINISHED, Number, UnixTime, service_of, task_key
+from microos.task._lifecycle import RELEASES_MAX, Lifecycle
+from microos.task._record import (
+    FINISHED,
+    Number,
+    TaskRecord,
+    UnixTime,
+    is_scheduled_run,
+    service_of,
+    task_key,
+)
 from microos.task._requests import TaskRequests
 from microos.task._table import TaskTable
 
@@ -21,6 +33,9 @@ DAY = 86400.0
 
 UNCLAIMED_DAYS_MAX = 30
 """A schedule is forgotten once the running cluster has found it overdue on this many days."""
+
+WAITING_RUNS_MAX = 10
+"""How many runs that can't overlap may wait for a retry. More would leave no gap for new ticks."""
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -50,7 +65,9 @@ class Schedules:
         entry: CurrentEntry,
         tasks: TaskTable,
         requests: TaskRequests,
+        lifecycle: Lifecycle,
     ) -> None:
+        self._lifecycle = lifecycle
         self._entry = entry
         self._tasks = tasks
         self._requests = requests
@@ -86,18 +103,21 @@ class Schedules:
             self.records[name] = advanced
             return "done"
 
-        if command.spec.overlap == "skip" and self._is_unfinished(name, stored.last_run):
+        if command.spec.overlap == "skip" and self._is_running(name, stored.last_run):
             overlapped = stored.overlapped + 1
             self.records[name] = msgspec.structs.replace(advanced, overlapped=overlapped)
             return "overlapped"
 
-        run_id = self._unused_id(name, run)
+        # The IDs of runs are predictable, so anyone could suppress a tick by taking one.
+        run_id = self._requests.unused_id(name, run.id)
         request = EnqueueTask(run_id, name, run.arguments, has_own_id=False, span=run.span)
         verdict = self._requests.enqueue(request)
         if verdict != "done":
             # The cursor stays, so that the tick can be tried again.
             return "full"
         self.records[name] = msgspec.structs.replace(advanced, last_run=run_id)
+        if command.spec.overlap == "skip" and self._tasks.state.keeps_failures:
+            self._fail_oldest_retries(name)
         return "done"
 
     def _has_room_for_schedule(self, name: str) -> bool:
@@ -107,21 +127,27 @@ class Schedules:
         siblings = [each for each in self.records if service_of(each) == service_of(name)]
         return len(siblings) < limits.SERVICE_SCHEDULES_MAX
 
-    def _is_unfinished(self, name: str, id: str) -> bool:
-        task = self._tasks.get(task_key(name, id))
+    def _is_running(self, name: str, last_run: str) -> bool:
+        """Return whether a new run would overlap with an earlier one."""
+        if self._tasks.state.keeps_failures:
+            return self._tasks.has_active_run(name)
+        # In format 6, even a run that was only waiting for a retry counted.
+        task = self._tasks.get(task_key(name, last_run))
         return task is not None and task.name == name and task.state not in FINISHED
 
-    def _unused_id(self, name: str, run: ScheduledRun) -> str:
-        """Return the run's ID, with a suffix if another task has taken it.
+    def would_overlap(self, key: str, task: TaskRecord) -> bool:
+        """Return whether a task is a run whose retry has to wait for another run."""
+        schedule = self.records.get(task.name)
+        if schedule is None or schedule.spec.overlap != "skip":
+            return False
+        is_run = self._tasks.state.keeps_failures and is_scheduled_run(key, task)
+        return is_run and self._tasks.has_active_run(task.name, besides=key)
 
-        The IDs of runs are predictable, so anyone could otherwise suppress a tick.
-        """
-        id = run.id
-        while self._tasks.knows(task_key(name, id)) and not self._entry.has_worked_enough:
-            self._entry.work += 1
-            # The ID is shortened to leave room for `#` and a serial number of up to 19 digits.
-            id = f"{run.id[: limits.TASK_ID_LENGTH - 20]}#{self._entry.next_serial()}"
-        return id
+    def _fail_oldest_retries(self, name: str) -> None:
+        for key in self._tasks.runs(name, "waiting")[:-WAITING_RUNS_MAX][:RELEASES_MAX]:
+            task = self._tasks[key]
+            error = f"{WAITING_RUNS_MAX} later runs are waiting for a retry too; {task.error}"
+            self._lifecycle.finish(key, task, "failed", error, "failed")
 
     @property
     def next_review(self) -> float:

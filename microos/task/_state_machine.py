@@ -22,7 +22,8 @@ Invariants:
 - A command stops after about `WORK_MAX` units of work, and its sender submits the rest again.
 - A task is assigned again only after its attempt has been reported, handed back or has lost its
   session. Only the attempt with the task's current fencing number can change it.
-- Only finished tasks and unneeded compensations (`_sagas.py`) are removed without being asked.
+- Only finished tasks, unneeded compensations (`_sagas.py`) and a schedule's older failures are
+  removed without being asked. Any other failure waits to be retried or deleted (`_failures.py`).
 - Only the leader's clock makes a task due. Rate limits use `uptime` instead, and retention
   adds the downtime to that (`_kernel/consensus/retention.py`).
 
@@ -42,6 +43,7 @@ from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
 from microos.task._assigner import Assigner
 from microos.task._commands import (
+    NO_ROOM,
     AddCompensation,
     AdvanceSchedule,
     AdvanceTasks,
@@ -115,7 +117,13 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
         entry = self._entry = CurrentEntry(state.serial, state.wall_time, state.uptime)
         self._sagas = Sagas(entry, self.tasks, self.workers)
-        self._lifecycle = Lifecycle(entry, self.tasks, self.dependencies, self._sagas)
+        self._lifecycle = Lifecycle(
+            entry,
+            self.tasks,
+            self.dependencies,
+            self._sagas,
+            would_overlap=lambda key, task: self.schedules.would_overlap(key, task),
+        )
         self._requests = TaskRequests(
             entry, self.tasks, self.workers, self.dependencies, self._lifecycle
         )
@@ -124,7 +132,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             entry, self.tasks, self.workers, self._lifecycle, self._sagas, self._assigner
         )
         self._delayed_events = DelayedEventTable(entry, self.tasks, self._lifecycle)
-        self.schedules = Schedules(state.schedules, entry, self.tasks, self._requests)
+        self.schedules = Schedules(
+            state.schedules, entry, self.tasks, self._requests, self._lifecycle
+        )
 
     def dump(self) -> _TaskSnapshot:
         return _TaskSnapshot(
@@ -150,6 +160,11 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self, command: Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> TaskVerdicts:
         """Apply one command, and then assign whatever tasks it has made runnable."""
+        # This comes first, because the very first command after a long downtime would otherwise
+        # remove every failure.
+        is_new = not isinstance(command, SettleDelayedEvents) and command.keeps_failures
+        if is_new and not self.tasks.state.keeps_failures:
+            self.tasks.start_keeping_failures(self._entry.serial)
         self._begin(stamp)
 
         # Replicas must not read their own clocks, so the Unix time comes from the commands.
@@ -174,8 +189,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         changed = self._conclude()  # This is what assigns the tasks.
         events.append(changed)
 
-        # If the quota is used up, tell the caller which function has the largest backlog.
-        largest = self.tasks.largest_backlog() if "full" in verdicts else ""
+        # If the quota is used up, tell the caller which function takes the most.
+        largest = self.tasks.largest_user() if "full" in verdicts else ""
         return TaskVerdicts(verdicts, largest)
 
     def on_sessions_ended(
@@ -228,15 +243,16 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _apply_all(
         self, operations: tuple[TaskOperation, ...], session: SessionId
     ) -> Iterator[Verdict]:
-        is_full = False
+        refusal: Verdict | None = None
         for operation in operations:
             if not isinstance(operation, DelayEvent):
                 must_wait = self._entry.has_worked_enough
                 yield "deferred" if must_wait else self._apply(operation, session)
                 continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
-            verdict: Verdict = "full" if is_full else self._delayed_events.add(operation)
-            is_full = verdict == "full"
+            verdict = refusal or self._delayed_events.add(operation)
+            if verdict in NO_ROOM:
+                refusal = verdict
             yield verdict
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:
@@ -289,10 +305,9 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     @property
     def has_leftover_work(self) -> bool:
         """Whether the last command has left work for the next one."""
-        return (
-            bool(self.dependencies.state.decided or self._assigner.assignable())
-            or self.tasks.must_evict
-        )
+        return bool(
+            self.dependencies.state.decided or self._assigner.assignable()
+        ) or self.tasks.must_evict(self.uptime)
 
     @property
     def next_due(self) -> float:

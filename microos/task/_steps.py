@@ -50,7 +50,7 @@ from microos.task._commands import AddCompensation, RecordStep, TaskVerdicts
 from microos.task._current import FunctionCall, RunningAttempt, running_attempt
 from microos.task._rejections import AttemptRejections, holds_rejection, is_rejection
 from microos.task._store import TaskStore
-from microos.task._submission import new_id, quota_error
+from microos.task._submission import new_id, room_error
 from microos.task._tasks import encode_task_call
 
 if TYPE_CHECKING:
@@ -404,10 +404,11 @@ class AttemptSteps:
     @in_caller
     async def _commit(self, request: RecordStep | AddCompensation, subject: str) -> None:
         result = await self._submit_until_decided(request, subject)
+        (verdict,) = result.verdicts
         if result.lacks_room:
             self.lacked_room = True
-            raise quota_error(f"cannot store {subject}", result)
-        (verdict,) = result.verdicts
+            name = request.function if isinstance(request, AddCompensation) else request.name
+            raise room_error(f"cannot store {subject}", name, verdict, result.largest)
         if verdict == "too_large":
             error = _too_large(subject)
             self._final_errors.append(error)

@@ -36,6 +36,7 @@ from microos.errors import (
 )
 from microos.router._imports import ImportRule
 from microos.task._commands import (
+    DelayEvent,
     EnqueueTask,
     ExpireTasks,
     TaskBatch,
@@ -90,6 +91,8 @@ class FoundTask(msgspec.Struct, frozen=True, array_like=True):
     takes_secrets: bool = False
     """Whether a worker, even a paused one, declares a secret among the function's parameters."""
     compensations: tuple[TaskCompensation, ...] = ()
+    is_id_free: bool = False
+    """Whether the task has failed so long ago that a new one may take its ID."""
 
 
 class TaskStore:
@@ -164,7 +167,8 @@ class TaskStore:
 
         # A client keeps no copy of the state, and sends its lookups to a member instead.
         if not kernel.settings.client:
-            self._retention = kernel.add_retention_timer(self.state_machine, ExpireTasks)
+            expire = partial(ExpireTasks, keeps_failures=True)
+            self._retention = kernel.add_retention_timer(self.state_machine, expire)
             kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
             kernel.shutdown.add_handover("tasks", self._tasks_at_risk)
 
@@ -176,6 +180,11 @@ class TaskStore:
         session: NodeSession | None = None,
     ) -> TaskVerdicts:
         """Commit operations that fit into one log entry. Raises as `kernel.log.execute` does."""
+        # Only new work needs a disk. Workers must still be able to run a schedule's tasks.
+        if any(isinstance(each, EnqueueTask | DelayEvent) for each in operations):
+            what = "the delayed event" if isinstance(operations[0], DelayEvent) else "the task"
+            timeout = await self.kernel.log.require_data_dirs(what, timeout)
+
         encoded = [encode(each) for each in operations]
         deadline = self._clock.now() + timeout
         verdicts: list[Verdict] = []
@@ -235,7 +244,7 @@ class TaskStore:
         operations = tuple(each for request in requests for each in request)
         result = await self.kernel.log.execute(
             TaskStateMachine,
-            TaskBatch(operations, self._clock.wall()),
+            TaskBatch(operations, self._clock.wall(), keeps_failures=True),
             timeout=timeout,
             session=session,
             # A worker whose disk is full keeps its lease, so it must be able to report as well.
@@ -407,8 +416,7 @@ class TaskStore:
     async def _measure_room(self, name: str) -> QuotaUsage:
         tasks = self.state_machine.tasks
         quota = tasks.state.limits.quota
-        free = quota - tasks.backlog_size
-        return QuotaUsage(quota, free, tasks.backlogs[name], tasks.scheduled_backlogs[name])
+        return QuotaUsage(quota, tasks.free, tasks.backlogs[name], tasks.scheduled_backlogs[name])
 
     async def _declares_secrets(self, name: str) -> bool:
         declared = self.state_machine.workers.declarations.get(name, {})
@@ -423,14 +431,15 @@ class TaskStore:
         if key is None or task is None:
             return None
         status = self.status_of(lookup.task.id, task)
+        is_id_free = self.state_machine.tasks.is_id_free(task, self.uptime())
         if not lookup.wants_record:
-            return FoundTask(status)
+            return FoundTask(status, is_id_free=is_id_free)
         if task.state == "blocked" and task.compensates is None:
             # The record isn't updated as its dependencies succeed (see `_dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
         takes_secrets = await self._declares_secrets(task.name)
         compensations = tuple(self._describe(each, status) for each in task.compensations)
-        return FoundTask(status, task, takes_secrets, compensations)
+        return FoundTask(status, task, takes_secrets, compensations, is_id_free)
 
     def _describe(self, stored: StoredCompensation, owner: TaskStatus) -> TaskCompensation:
         described = partial(

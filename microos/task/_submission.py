@@ -13,7 +13,7 @@ from microos._base.timing.clock import Clock
 from microos._base.values.times import Duration, Instant, is_datetime, to_seconds, to_unix_time
 from microos._kernel.kernel import Kernel
 from microos.errors import LimitError
-from microos.task._commands import TaskVerdicts
+from microos.task._commands import Verdict
 from microos.task._record import TIME_MAX
 
 ID_BYTES = 12
@@ -78,15 +78,38 @@ def expiry_time(clock: Clock, expires: Duration | Instant | None) -> float | Non
     return float(time)
 
 
-def quota_error(problem: str, result: TaskVerdicts) -> LimitError:
-    """Return the error for a result that `lacks_room`."""
-    largest = result.largest
+def room_error(problem: str, name: str, verdict: Verdict, largest: str) -> LimitError:
+    """Return the error for a function's or a topic's request that has got a verdict in `NO_ROOM`.
+
+    Args:
+        largest: The `TaskVerdicts.largest` that came with the verdict.
+    """
+    if verdict == "failures_full":
+        return LimitError(
+            f"{problem}: the failed tasks of {name} have filled their room; fix the cause and run "
+            f"`microos task bulk retry {name} failed`, or give them up with "
+            f"`microos task bulk delete {name} failed`",
+            reason="quota",
+            largest=name,
+        )
+    if verdict == "ids_full":
+        return LimitError(
+            f"{problem}: there is no room to remember another ID, because more than "
+            "`task.remembered_ids` were used within the last hour; try again later, leave the ID "
+            "out, or raise that setting on the voters",
+            reason="quota",
+        )
+    return quota_error(problem, largest)
+
+
+def quota_error(problem: str, largest: str) -> LimitError:
+    """Return the error for the verdict `full`, given `TaskVerdicts.largest`."""
     if not largest:
         return LimitError(f"{problem}: it is too large for `task.quota`", reason="quota")
     return LimitError(
         f"{problem}: too little of the task quota is left, and the largest backlog is that of "
-        f"{largest}; add workers for it, cancel its waiting tasks, or raise `task.quota` on the "
-        "voters",
+        f"{largest}; add workers for it, give up its waiting or failed tasks with "
+        f"`microos task bulk delete {largest} STATE`, or raise `task.quota` on the voters",
         reason="quota",
         largest=largest,
     )

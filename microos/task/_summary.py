@@ -32,7 +32,7 @@ class TaskCounts(msgspec.Struct):
     stranded: int = 0
     """How many of the declined tasks no running worker understands."""
     failed_compensations: int = 0
-    """How many of the failed and cancelled tasks are compensations, which never expire."""
+    """How many of the failed and cancelled tasks are compensations."""
     slow_compensations: int = 0
     """How many of the unfinished tasks are compensations whose turn came five minutes ago."""
     cancelled_compensations: int = 0
@@ -73,4 +73,4 @@ class ScheduleStatus(msgspec.Struct):
     missed: int
     """The number of ticks that were too late to run."""
     overlapped: int
-    """The number of ticks that were skipped because the previous run hadn't finished."""
+    """The number of ticks that were skipped because an earlier run was queued or running."""

@@ -1,9 +1,12 @@
 """Stores the records of tasks and delayed events, with their indexes and their quota.
 
     waiting or running    never removed, and limited by `exceeds_share`
-    failed compensation   the same, because somebody still has to retry it
+    failed                kept until it is retried or deleted, and limited by `_failures.py`
     finished              whole until `result_ttl`, or until its space is needed
     remembered            only its ID and outcome (`_finished_ids.py`), outside of the quota
+
+Under the rules of format 6 (see `TaskTableState.keeps_failures`), a failed compensation is part of
+the backlog, any other failure is finished, and IDs make room for newer ones at any age.
 
 Records and index entries are stored as `bytes`, which halves their size and hides them from the
 garbage collector. An index entry is a big-endian sort key followed by the task's key.
@@ -11,12 +14,13 @@ garbage collector. An index entry is a big-endian sort key followed by the task'
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf
 from struct import Struct
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
@@ -24,9 +28,11 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 from microos._base import limits
 from microos._kernel.consensus.retention import RetentionClock
 from microos.task._commands import TaskLimits
+from microos.task._failures import Failures, is_unresolved
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._record import (
     FINISHED,
+    HANDLED,
     WAITING,
     Number,
     Subqueue,
@@ -34,11 +40,15 @@ from microos.task._record import (
     decode_task,
     encode_task,
     is_event_key,
+    is_scheduled_run,
     service_of,
 )
 
 RECORD_OVERHEAD = 250
 """The bytes of memory that a task needs in addition to its key and its encoded record."""
+
+INDEX_OVERHEAD = 120
+"""The part of that which a kept failure doesn't need, because it is in no sorted index."""
 
 DEPENDENCY_OVERHEAD = 400
 """The bytes of memory that one edge in `Dependencies` needs."""
@@ -62,11 +72,17 @@ In an outage, a whole backlog would otherwise stop halfway, and none would have 
 """
 
 RESULTS_RESERVE = 1 / 8
-"""The part of the space that the backlogs leave in which results outrank failed tasks.
+"""The part of the space that the backlogs leave in which results outrank finished failures.
 
 Without it, one function's failures could fill the quota, and every new result would be dropped by
 the very command that stores it.
 """
+
+ID_MEMORY_MIN = 3600.0
+"""Seconds for which the application's own IDs are never forgotten, unless `result_ttl` is less."""
+
+FAILED_RUNS_MAX = 10
+"""The number of failed runs that a cron schedule keeps."""
 
 REMOVALS_MAX = 4096
 """The number of finished tasks that one command may remove, so that it can't block the loop."""
@@ -81,6 +97,14 @@ DETAILS_DROPPED = "only its outcome was kept, because of `task.quota` or `task.r
 
 Index: TypeAlias = Any
 """A `SortedList` of entries."""
+
+RunStage = Literal["active", "waiting", "failed"]
+"""A schedule's run is queued or running, is waiting for a retry, or is a kept failure."""
+
+_RAISED_IN_CELERY = re.compile(
+    "TaskFailed: (?!WorkerLostError|TimeLimitExceeded|MaxRetriesExceededError)"
+)
+"""Matches the error of a Celery task that has raised. Format 6 lacks `HANDLED`."""
 
 _sort_key = Struct(">BQQ")
 """A rank, a time in microseconds and a serial number."""
@@ -100,17 +124,28 @@ class TaskTableState(msgspec.Struct, array_like=True):
     forgotten_at: float = 0.0
     forgotten_age: float = 0.0
     """When that last happened, on the state machine's uptime, and the ID's age, in seconds."""
+    keeps_failures: bool = False
+    """Whether failures and recent IDs are kept, and new work is refused when they lack room.
+
+    Every new command that could remove something turns this on first. Those of format 6 and earlier
+    lack the field, and must replay to the same state.
+    """
+    succeeded_dependencies: dict[str, Number] = {}
+    """The tasks that have succeeded since a dependent failed, with the serial number at the time.
+
+    The dependent may be retried long after their records have expired.
+    """
 
 
 @dataclass
 class _FinishedTasks:
-    """Indexes of finished tasks, oldest first, and the bytes that the completed ones take."""
+    """Indexes of the tasks that may go, oldest first, and the bytes of the completed ones."""
 
     completed: Index = field(default_factory=SortedList)
     """The tasks that have succeeded, been cancelled or ended with a declared error."""
     failed: Index = field(default_factory=SortedList)
     held: Index = field(default_factory=SortedList)
-    """The failed tasks whose arguments didn't fit the function. They aren't in `failed`."""
+    """In format 6, the failed tasks whose arguments didn't fit. They aren't in `failed`."""
     completed_size: int = 0
 
     def account(self, key: str, task: TaskRecord, size: int) -> None:
@@ -145,7 +180,7 @@ class TaskTable:
         self.size = 0
         """The number of bytes that all records take."""
         self.backlog_size = 0
-        """The part of `size` that belongs to unfinished tasks, and so can't be freed."""
+        """The part of `size` that belongs to waiting and running tasks."""
         self.backlogs: Counter[str] = Counter()
         """`backlog_size`, broken down by function or topic."""
         self._account_backlogs: Counter[str] = Counter()
@@ -171,6 +206,9 @@ class TaskTable:
         """The waiting tasks that have an expiry time, by that time."""
         self.compensating: Index = SortedList()
         """The compensations that have been released and haven't finished, oldest first."""
+        self.failures = Failures()
+        self._runs: dict[tuple[str, RunStage], dict[str, tuple[float, int]]] = {}
+        """The keys of the schedules' runs, each with the time of its failure and its serial."""
         self._finished = _FinishedTasks()
 
         for key, data in state.records.items():
@@ -238,10 +276,19 @@ class TaskTable:
                 position = queue.bisect_left(bytes([rank + 1]))
         return oldest
 
+    def runs(self, name: str, stage: RunStage) -> list[str]:
+        """Return the keys of a schedule's runs, oldest first."""
+        runs = self._runs.get((name, stage), {})
+        return sorted(runs, key=runs.__getitem__)
+
+    def has_active_run(self, name: str, besides: str = "") -> bool:
+        return any(key != besides for key in self._runs.get((name, "active"), ()))
+
     # Writes.
 
     def put(self, key: str, task: TaskRecord) -> None:
         records = self.state.records
+        before = None
         if (data := records.get(key)) is not None:
             before = decode_task(data)
             self._unindex(key, before, data)
@@ -250,6 +297,8 @@ class TaskTable:
         data = encode_task(task)
         records[key] = data
         self._index(key, task, data)
+        if before is not None and before.after:
+            self._forget_dependencies(before)
 
     def queue(self, key: str, task: TaskRecord, now: float) -> None:
         """Queue a task behind those that are already waiting for a worker."""
@@ -260,7 +309,9 @@ class TaskTable:
     def remove(self, key: str) -> None:
         """Forget a task entirely, so that its ID is free."""
         if (data := self.state.records.pop(key, None)) is not None:
-            self._unindex(key, decode_task(data), data)
+            task = decode_task(data)
+            self._unindex(key, task, data)
+            self._forget_dependencies(task)
         else:
             self._own_ids.erase(key)
             self._generated_ids.erase(key)
@@ -277,7 +328,85 @@ class TaskTable:
         if not is_added and task.has_own_id:
             self._count_forgotten(now, finished_at)
 
+    # Failures.
+
+    def start_keeping_failures(self, serial: int) -> None:
+        """Leave the rules of format 6 behind, and apply the new ones to the stored failures."""
+        failures = {key: task for key in self.state.records if is_unresolved(task := self[key])}
+        for key, task in failures.items():
+            self._unindex(key, task, self.state.records[key])
+        self.state.keeps_failures = True
+        for key, task in failures.items():
+            if service_of(task.name) == "celery" and _RAISED_IN_CELERY.match(task.error):
+                task.reason = HANDLED
+                self.state.records[key] = encode_task(task)
+            self._index(key, task, self.state.records[key])
+
+        for key in sorted(self.failures.dependents):
+            if (dependency := self.recall(key)) is not None and dependency.state == "succeeded":
+                self.note_success(key, serial)
+        for name in sorted(name for name, stage in self._runs if stage == "failed"):
+            self.remove_old_failed_runs(name)
+
+    def is_kept(self, task: TaskRecord) -> bool:
+        """Return whether a task is a failure that stays until it is retried or deleted."""
+        return self.state.keeps_failures and is_unresolved(task)
+
+    def is_id_free(self, task: TaskRecord, now: float) -> bool:
+        """Return whether a task is a kept failure that has to yield its ID to a new task."""
+        # Other records refer to a compensation by its key, and nobody has chosen its ID.
+        if not self.is_kept(task) or task.compensates is not None:
+            return False
+        return (task.retained_since or 0.0) + self.state.limits.result_ttl <= now
+
+    def has_too_many_failures(self, task: TaskRecord) -> bool:
+        """Return whether the failures of a task's function have filled their room."""
+        if not self.failures.size:
+            return False
+        return self.failures.fraction_used((task.name, task.wrapped), self.state.limits.quota) >= 1
+
+    def remove_old_failed_runs(self, name: str, keep: str = "") -> None:
+        """Keep only a schedule's latest failures, and fewer if `doctor` would warn of their size.
+
+        Args:
+            keep: The key of the run that has just failed. By default, the latest is kept.
+        """
+        runs = self.runs(name, "failed")
+        runs.remove(keep or runs[-1])
+        for position, key in enumerate(runs):
+            is_crowded = self.failures.fraction_used((name, ""), self.state.limits.quota) >= 1 / 2
+            if len(runs) - position < FAILED_RUNS_MAX and not is_crowded:
+                break
+            self.remove(key)
+
+    def note_success(self, key: str, serial: int) -> None:
+        if key in self.failures.dependents:
+            self.state.succeeded_dependencies[key] = serial
+
+    def unmet_dependencies(self, task: TaskRecord) -> tuple[str, ...]:
+        """Return what a retry of a task has to wait for."""
+        # A success from before the task was enqueued is that of an earlier task with the same ID.
+        enqueued_as, _ = task.origin
+        succeeded = self.state.succeeded_dependencies
+        return tuple([key for key in task.after if succeeded.get(key, -1) < enqueued_as])
+
+    def _forget_dependencies(self, task: TaskRecord) -> None:
+        for key in task.after:
+            if key not in self.failures.dependents:
+                self.state.succeeded_dependencies.pop(key, None)
+
     # The quota.
+
+    @property
+    def free(self) -> int:
+        """The bytes of the quota that are unused, or that results would give up."""
+        quota = self.state.limits.quota
+        return quota - self.backlog_size - self.failures.overflow(quota)
+
+    @property
+    def used(self) -> int:
+        """The part of `size` that counts against the quota."""
+        return self.size - self.failures.size + self.failures.overflow(self.state.limits.quota)
 
     def exceeds_share(self, key: str, task: TaskRecord, factor: int = SHARE_OF_FREE_SPACE) -> bool:
         """Return whether storing an unfinished task would exceed its function's share of the quota.
@@ -290,17 +419,25 @@ class TaskTable:
             before = decode_task(data)
             if before.state not in FINISHED:
                 growth -= _cost(key, before, data)
-        share = factor * (self.state.limits.quota - self.backlog_size - growth)
+            elif task.retried_origin is not None and self.is_kept(before):
+                # Failures that have filled the quota mustn't stand in the way of their own retry.
+                overflow = self.failures.overflow(self.state.limits.quota)
+                growth -= min(_cost(key, before, data), overflow)
+        share = factor * (self.free - growth)
         # An account chooses its tasks' names, and would otherwise get a new share with each one.
         used = max(self.backlogs[task.name], self._account_backlogs[task.account])
         return growth > max(0, share - used)
 
     def shorten_errors_if_full(self, key: str, task: TaskRecord) -> None:
-        """Drop the details of a task's failures if its function has used up its share.
+        """Drop the details of a task's failures if its function has used up its share or room.
 
         An outage can make a whole backlog fail, and the tracebacks would then outgrow the quota.
         """
-        if self.exceeds_share(key, task):
+        if self.is_kept(task):
+            is_full = self.free <= 0 or self.has_too_many_failures(task)
+        else:
+            is_full = self.exceeds_share(key, task)
+        if is_full:
             task.error = task.error[:BRIEF_ERROR_LENGTH]
             task.traceback = ""
             task.history = ()
@@ -310,36 +447,79 @@ class TaskTable:
     def may_run_steps(self, task: TaskRecord) -> bool:
         if task.is_saga or task.compensates is not None:
             return True
-        free = self.state.limits.quota - self.backlog_size
-        return self._saga_backlogs[task.name] < SAGAS_SHARE_OF_FREE_SPACE * free
+        return self._saga_backlogs[task.name] < SAGAS_SHARE_OF_FREE_SPACE * self.free
 
     def largest_backlog(self) -> str:
         return max(sorted(self.backlogs), key=self.backlogs.__getitem__, default="")
 
-    @property
-    def must_evict(self) -> bool:
-        """Whether `evict` has more to do."""
-        is_over_quota = self.size > max(self.state.limits.quota, self.backlog_size)
-        remembered = max(len(self._own_ids), len(self._generated_ids))
-        return is_over_quota or remembered > self.state.limits.remembered_ids
+    def largest_user(self) -> str:
+        """Return the function or topic that takes the most of the quota, even with failures."""
+        sizes = self.backlogs.copy()
+        if self.failures.overflow(self.state.limits.quota):
+            for (name, _), size in self.failures.sizes.items():
+                sizes[name] += size
+        return max(sorted(sizes), key=sizes.__getitem__, default="")
+
+    def must_evict(self, now: float) -> bool:
+        """Return whether `evict` has more to do."""
+        quota = self.state.limits.quota
+        if self.used > max(quota, quota - self.free):
+            return True
+        return self._must_forget(self._own_ids, now) or self._must_forget(self._generated_ids, now)
 
     def evict(self, now: float) -> None:
         """Reduce finished tasks to their outcomes until the quota is met."""
         for _ in range(REMOVALS_MAX):
-            index = self._finished.first_to_evict(self.state.limits.quota - self.backlog_size)
-            if self.size <= self.state.limits.quota or not index:
+            if self.used <= self.state.limits.quota:
+                break
+            index = self._finished.first_to_evict(self.free)
+            if not index:
                 break
             key = key_of(index[0])
             self.remember(key, self[key], now)
             self.state.evicted += 1
-        # The remembered IDs have a limit of their own. More of them may go than the loop above can
-        # have added, so that an excess always shrinks.
-        for ids in (self._own_ids, self._generated_ids):
-            excess = len(ids) - self.state.limits.remembered_ids
-            for _ in range(min(excess, 2 * REMOVALS_MAX)):
-                if ids is self._own_ids:
-                    self._count_forgotten(now, ids.oldest_time)
-                ids.remove_oldest()
+        self._forget_excess(self._own_ids, now)
+        self._forget_excess(self._generated_ids, now)
+
+    # The remembered IDs, which have a limit of their own.
+
+    @property
+    def _id_memory(self) -> float:
+        return min(ID_MEMORY_MIN, self.state.limits.result_ttl)
+
+    def make_room_for_id(self, now: float) -> bool:
+        """Return whether a new ID from the application fits, after forgetting old ones.
+
+        The IDs of the tasks that are stored already may still exceed the limit, but the quota
+        bounds their number.
+        """
+        ids = self._own_ids
+        if not self.state.keeps_failures or len(ids) < max(1, self.state.limits.remembered_ids):
+            return True
+        self._forget_excess(ids, now)
+        return not self._is_too_recent(ids, now)
+
+    def fraction_of_ids_used(self, now: float) -> float:
+        """Return about how much of the limit the IDs take that can't be forgotten yet."""
+        recent = self._own_ids.estimate_newer(now - self._id_memory)
+        return recent / max(1, self.state.limits.remembered_ids)
+
+    def _is_too_recent(self, ids: FinishedIds, now: float) -> bool:
+        """Return whether the oldest ID must not be forgotten yet."""
+        is_protected = self.state.keeps_failures and ids is self._own_ids
+        return is_protected and now - self._id_memory < ids.oldest_time < inf
+
+    def _must_forget(self, ids: FinishedIds, now: float) -> bool:
+        return len(ids) > self.state.limits.remembered_ids and not self._is_too_recent(ids, now)
+
+    def _forget_excess(self, ids: FinishedIds, now: float) -> None:
+        # More of them may go than one command can have evicted, so that an excess always shrinks.
+        for _ in range(2 * REMOVALS_MAX):
+            if not self._must_forget(ids, now):
+                break
+            if ids is self._own_ids:
+                self._count_forgotten(now, ids.oldest_time)
+            ids.remove_oldest()
 
     def _count_forgotten(self, now: float, finished_at: float) -> None:
         age = max(0.0, now - finished_at)
@@ -399,8 +579,13 @@ class TaskTable:
 
     def _account(self, key: str, task: TaskRecord, size: int, count: int) -> None:
         """Add a task to the sizes and counts, or subtract it if `size` and `count` are negative."""
+        is_kept = task.state in FINISHED and self.is_kept(task)
+        if is_kept:
+            size -= count * (INDEX_OVERHEAD + len(key))
         self.size += size
-        if task.state not in FINISHED or task.is_failed_compensation:
+        if is_kept:
+            self.failures.account(key, task, size)
+        elif task.state not in FINISHED or task.is_failed_compensation:
             self.backlog_size += size
             add_to(self.backlogs, task.name, size)
             if task.account:
@@ -412,6 +597,8 @@ class TaskTable:
                 add_to(self._saga_backlogs, task.name, size + count * arguments)
         else:
             self._finished.account(key, task, size)
+        if (is_kept or task.state not in FINISHED) and is_scheduled_run(key, task):
+            self._account_run(key, task, count)
         if not is_event_key(key):
             add_to(self.counts, (task.name, task.state), count)
         if task.is_held and task.compensates is None:
@@ -428,6 +615,18 @@ class TaskTable:
             add_to(self.counts, (task.name, "overdue"), count)
         if task.was_handed_back and task.state not in FINISHED:
             add_to(self.counts, (task.name, "handed_back"), count)
+
+    def _account_run(self, key: str, task: TaskRecord, count: int) -> None:
+        stage: RunStage = "failed" if task.is_finished else "waiting"
+        if task.state in ("queued", "running"):
+            stage = "active"
+        runs = self._runs.setdefault((task.name, stage), {})
+        if count > 0:
+            runs[key] = (task.retained_since or 0.0, task.serial)
+        else:
+            del runs[key]
+        if not runs:
+            del self._runs[task.name, stage]
 
     def _entries(self, key: str, task: TaskRecord) -> Iterator[tuple[Index, bytes]]:
         """Yield the indexes in which an unfinished task belongs, each with its entry."""
@@ -448,10 +647,11 @@ class TaskTable:
     def check(self) -> None:
         rebuilt = TaskTable(self.state)
         for name, value in vars(self).items():
-            if isinstance(value, FinishedIds):
+            if isinstance(value, FinishedIds | Failures):
                 assert vars(value) == vars(getattr(rebuilt, name))
             else:
                 assert value == getattr(rebuilt, name), name
+        assert self.state.succeeded_dependencies.keys() <= self.failures.dependents.keys()
 
 
 def add_to(counter: Counter[Any], key: object, amount: int) -> None:

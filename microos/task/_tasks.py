@@ -74,7 +74,14 @@ from microos.task._record import (
 )
 from microos.task._results import TaskResults
 from microos.task._store import TaskStore
-from microos.task._submission import GeneratedId, due_time, expiry_time, new_id, quota_error
+from microos.task._submission import (
+    GeneratedId,
+    due_time,
+    expiry_time,
+    new_id,
+    quota_error,
+    room_error,
+)
 from microos.task._summary import TasksChangedInBulk
 
 P = ParamSpec("P")
@@ -178,9 +185,10 @@ class Tasks(Handle):
                 unchanged until the call returns: in a burst, large ones are read in their turn.
             keywords: The function's keyword arguments. As a shorthand, the options of
                 `with_options` (`id`, `delay`, `at`, `priority`, `expires`, `after`, `replace` and
-                `timeout`) are accepted here too. A parameter with such a name takes precedence,
-                unless you pass it by position. Type checkers accept the shorthand only if all
-                arguments are positional.
+                `timeout`) are accepted here too. If the function has a parameter with such a name
+                that you don't pass by position, a required one gets the keyword, and an optional
+                one makes it a `TypeError`. Type checkers accept the shorthand only if all arguments
+                are positional.
 
         Returns:
             A handle for the task's status and result. Its `created` is False if the ID was taken.
@@ -193,8 +201,8 @@ class Tasks(Handle):
             UncertainError: If the task may or may not have been stored. It is safe to retry with
                 the ID in `error.facts["id"]`.
             ConflictError: If `id` belongs to another function of the same service.
-            LimitError: If the arguments are too large, or the function's backlog has used up its
-                share of `task.quota`.
+            LimitError: If the arguments are too large. With reason `quota`, if the function's
+                backlog or its failed tasks have filled their room, or `id` can't be remembered.
             UnauthorizedError: If the access policy denies `task.write/NAME`.
             RejectedError: With reason `bad_request`, if an argument doesn't match its annotation
                 or `after` would form a cycle, with `unknown_task` if a dependency is unknown, and
@@ -203,7 +211,7 @@ class Tasks(Handle):
             ValueError: If an option is invalid.
         """
         contract = _contract_of(task)
-        options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_NAMES)
+        options, assumed_options = _take_options(contract, len(arguments), keywords)
         return await self._enqueue_with(contract, (arguments, keywords, assumed_options), **options)
 
     @in_caller
@@ -311,8 +319,9 @@ class Tasks(Handle):
         Args:
             id: An idempotency key of up to 256 characters, unique within the function's service. If
                 a task with this ID is unfinished, or has succeeded or failed less than
-                `task.result_ttl` ago, you get its handle and nothing is enqueued. By default a
-                unique ID is generated.
+                `task.result_ttl` ago, you get its handle and nothing is enqueued, whatever the
+                arguments. An older failed task stays, with `#` and a number added to its ID. By
+                default a unique ID is generated.
             delay: How long to hold the task back after enqueuing it, in seconds or as a
                 `timedelta`. By default it runs as soon as possible.
             at: When to run the task, as Unix time or an aware `datetime`, instead of `delay`.
@@ -577,7 +586,7 @@ class Tasks(Handle):
                     if changed.count > 0:
                         steps.progress = f"{changed.count} tasks of {name} have been changed"
                     if result.lacks_room:  # Only a retry needs room.
-                        raise quota_error(f"cannot retry the tasks of {name}", result)
+                        raise quota_error(f"cannot retry the tasks of {name}", result.largest)
 
                 request = _next_page_request(request, page)
         return changed
@@ -641,6 +650,36 @@ async def change_all(
     return await tasks._change_all(action, name, state, timeout)
 
 
+def _take_options(
+    contract: TypedContract, count: int, keywords: dict[str, Any]
+) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Like `take_options`, but raise `TypeError` for a keyword that could mean either.
+
+    A task can only gain a parameter that has a default. If that took the option's place, every
+    existing `enqueue(..., id=...)` would still succeed, and silently lose its deduplication.
+    """
+    taken = take_options(contract, count, keywords, OPTION_NAMES)
+    if isinstance(contract, Endpoint) and not OPTION_NAMES.isdisjoint(keywords):
+        for parameter in contract.parameters:
+            name = parameter.name
+            if name in OPTION_NAMES and name in keywords and not parameter.required:
+                raise TypeError(
+                    f"cannot enqueue {contract.name}: {name!r} is both an option and an optional "
+                    f"parameter; write `tasks.with_options({name}=...).enqueue(...)` for the "
+                    f"option or `tasks.with_options().enqueue(..., {name}=...)` for the argument, "
+                    "or pass the argument by position"
+                )
+    return taken
+
+
+def wrapping_stub(name: str, wrapped: str) -> Any:
+    """Return a stub for a task that runs many functions (see `EnqueueTask.wrapped`)."""
+    stub = remote(name, returns=Any)
+    # The end of an import path tells functions apart best.
+    getattr(stub, DECLARATION).wrapped = wrapped[-limits.NAME_LENGTH :]
+    return stub
+
+
 def _template(
     store: TaskStore,
     contract: TypedContract,
@@ -681,6 +720,7 @@ def _template(
         replace=replace,
         region=store.region,
         account="" if caller is None or caller.identity is None else caller.identity.name,
+        wrapped=contract.wrapped,
     )
 
 
@@ -689,7 +729,7 @@ def build_request(
 ) -> EnqueueTask:
     """Return the request for the arguments of `Outbox.enqueue`."""
     contract = _contract_of(task)
-    options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_NAMES)
+    options, assumed_options = _take_options(contract, len(arguments), keywords)
     # There is no commit to wait for, but the option mustn't reach the function as an argument.
     if (timeout := options.pop("timeout", None)) is not None:
         require_seconds("timeout", timeout)
@@ -788,15 +828,17 @@ def enqueue_error(request: EnqueueTask, verdict: Verdict, result: TaskVerdicts) 
                 f"{problem}: the dependencies of {request.id!r} form a cycle, or are too many to "
                 "rule one out; change `after`, or choose another ID"
             )
-        case _:  # Only `full` remains.
-            return quota_error(problem, result)
+        case _:  # Only `NO_ROOM` remains.
+            if request.wrapped:
+                problem = f"cannot enqueue {request.wrapped}"
+            return room_error(problem, request.name, verdict, result.largest)
 
 
 def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> None:
     """Raise the errors that `Tasks.enqueue` would raise for a task's arguments, without a node."""
     contract = _contract_of(task)
     rest = dict(keywords)
-    _, assumed_options = take_options(contract, len(arguments), rest, OPTION_NAMES)
+    _, assumed_options = _take_options(contract, len(arguments), rest)
     _check_arguments(contract, _encode_arguments(contract, arguments, rest, assumed_options))
 
 

@@ -188,7 +188,11 @@ class TaskTimer:
 
     async def _advance(self) -> None:
         command = AdvanceTasks(
-            self._clock.wall(), self._limits, self._suspected(), reviews_schedules=True
+            self._clock.wall(),
+            self._limits,
+            self._suspected(),
+            reviews_schedules=True,
+            keeps_failures=True,
         )
         with self._kernel.telemetry.recorder.span(INTERNAL, "task.schedule"):
             await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)

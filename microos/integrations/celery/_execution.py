@@ -43,6 +43,7 @@ from celery.exceptions import (
 )
 from celery.utils.nodenames import default_nodename
 from celery.worker import state as worker_state
+from kombu.exceptions import OperationalError
 from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
@@ -52,7 +53,7 @@ from microos._base.python.internals import read_internal
 from microos._endpoints.remote import remote
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.membership.starvation import SUSPENSION_MIN
-from microos.errors import RejectedError
+from microos.errors import MicroosError, RejectedError
 from microos.integrations.celery._cluster import WorkerStandIn, with_node
 from microos.integrations.celery._control import revocation_of
 from microos.task._current import RunningAttempt, running_attempt
@@ -90,6 +91,9 @@ class TaskFailed(RejectedError):
 
     sentry_integration: str | None = "celery"
     """It reports what a task raises, and we have reported a lost child or a timeout already."""
+
+    is_handled_by_framework = False
+    """Whether the task has raised, and so is finished. Otherwise, it is kept for a retry."""
 
 
 class ExpectedFailure(TaskFailed):
@@ -198,7 +202,11 @@ class _Delivery:
         if isinstance(error, Reject) and self._wants_requeue:
             self._requeue()
             return str(states.REJECTED)
-        _fail(self._task, error)
+        # Celery raises `Reject` if it can't send a task's retry, whose work is then still undone.
+        is_unsent = isinstance(error, Reject) and isinstance(
+            error.reason, MicroosError | OperationalError
+        )
+        _fail(self._task, error, has_raised=not is_unsent)
 
     def _requeue(self) -> None:
         """Enqueue the same message again, marked as a broker would mark it."""
@@ -317,10 +325,13 @@ class _Delivery:
         callback(outcome)
 
 
-def _fail(task: Any, error: BaseException, *, is_reported: bool = True) -> NoReturn:
+def _fail(
+    task: Any, error: BaseException, *, is_reported: bool = True, has_raised: bool = False
+) -> NoReturn:
     is_expected = isinstance(error, (TaskRevokedError, *(task.throws or ())))
     kind = ExpectedFailure if is_expected else TaskFailed
     failure = kind(f"{type(error).__name__}: {error}", reason="failed")
+    failure.is_handled_by_framework = has_raised
     if not is_reported:
         failure.sentry_integration = None
     raise failure from error

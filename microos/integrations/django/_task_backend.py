@@ -33,7 +33,7 @@ from django.utils import timezone
 from microos._base.failures.exceptions import mark_as_request_error
 from microos._base.python.extras import missing_extra
 from microos._base.telemetry.identity import identity
-from microos._endpoints.remote import DECLARATION, remote
+from microos._endpoints.remote import DECLARATION
 from microos._kernel.execution.current_node import deferred_node
 from microos._node.node import current_node
 from microos.errors import ConflictError, RejectedError, SettingsError
@@ -51,6 +51,7 @@ from microos.task._function import (
     task_modules,
 )
 from microos.task._record import TaskDetails, service_of
+from microos.task._tasks import wrapping_stub
 
 if django.VERSION >= (6, 0):
     from django.tasks import base, signals
@@ -208,7 +209,7 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
         # of them share the default queue's task.
         queue_name = call.queue_name if self.queues else base.DEFAULT_TASK_QUEUE_NAME
         name = _function_name(self.alias, queue_name, is_async=iscoroutinefunction(task.func))
-        return remote(f"{_project.service_name()}.{name}", returns=Any), call
+        return wrapping_stub(f"{_project.service_name()}.{name}", call.path), call
 
     def get_result(self, result_id: str) -> Any:
         """Return a task's current `TaskResult`, or raise `TaskResultDoesNotExist`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -140,8 +141,16 @@ def test_a_schedule_that_a_corrected_clock_has_paused_and_a_shrunken_window_are_
         await cluster.sleep(3.0)
         assert "schedule_paused mailer.digest" in await found(cluster[0])
 
-        for number in range(30):
-            await (await cluster[0].tasks.enqueue(digest, id=f"d-{number}")).result()
+        with pytest.raises(LimitError, match=r"task\.remembered_ids"):
+            for number in range(30):
+                await (await cluster[0].tasks.enqueue(digest, id=f"d-{number}")).result()
+        assert "task_quota task.remembered_ids" in await found(cluster[0])
+
+        with patch("microos.task._table.ID_MEMORY_MIN", 10.0):  # This saves simulating an hour.
+            await cluster.sleep(15.0)
+            for number in range(30, 35):
+                await (await cluster[0].tasks.enqueue(digest, id=f"d-{number}")).result()
+            await cluster.sleep(5.0)
         assert "task_ids_forgotten" in await found(cluster[0])
         assert any(is_logged(note.what, "task.task_ids_forgotten") for note in cluster.notes)
 

@@ -27,9 +27,14 @@ TTL = 100.0
 
 
 class Driver:
-    """Applies commands to a state machine, and checks its invariants after each."""
+    """Applies commands to a state machine, and checks its invariants after each.
 
-    def __init__(self, quota: int = limits.MIB) -> None:
+    Args:
+        keeps_failures: False for the commands of format 6.
+    """
+
+    def __init__(self, quota: int = limits.MIB, *, keeps_failures: bool = True) -> None:
+        self.keeps_failures = keeps_failures
         self.state_machine = TaskStateMachine()
         self.time = 0.0
         self.term = 1
@@ -59,7 +64,7 @@ class Driver:
 
     def advance(self, seconds: float = 0.0) -> None:
         self.time += seconds
-        self.execute(AdvanceTasks(self.time, self.limits))
+        self.execute(AdvanceTasks(self.time, self.limits, keeps_failures=self.keeps_failures))
 
     def register(
         self, session: int, *functions: FunctionSpec, generation: int = 1, **options: Any
@@ -71,8 +76,9 @@ class Driver:
         self.state_machine.on_sessions_ended((SessionId(session),), self.stamp)
         self.state_machine.check()
 
-    def finish(self, id: str, kind: Any = "succeeded", **fields: Any) -> None:
-        self.apply(FinishAttempt(id, self[id].name, self[id].fence, AttemptOutcome(kind, **fields)))
+    def finish(self, id: str, kind: Any = "succeeded", name: str = NAME, **fields: Any) -> None:
+        task = self.state_machine.tasks[task_key(name, id)]
+        self.apply(FinishAttempt(id, task.name, task.fence, AttemptOutcome(kind, **fields)))
 
     def running(self, session: int = 1) -> list[str]:
         attempts = self.state_machine.workers.state.workers[session].attempts

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from microos import RejectedError, RemoteError, Service, current_node, testing
+from microos import RejectedError, RemoteError, Service, Settings, current_node, testing
 from tests.support.log_events import logged_fields
 from tests.support.simulator.decorator import seeded_cluster
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -74,7 +74,7 @@ def test_the_last_node_warns_about_the_tasks_that_it_drops(has_data_dir: bool) -
         ]
         assert dropped == ([] if has_data_dir else ["1 unfinished task"])
 
-    run_cluster(scenario, 1, first=0)
+    run_cluster(scenario, 1, first=0, settings=Settings.local(kv={"require_data_dir": False}))
 
 
 @pytest.mark.slow

@@ -26,7 +26,8 @@ def spec(code: str = "old", **options: Any) -> FunctionSpec:
 
 
 def with_workers(*functions: FunctionSpec) -> Driver:
-    driver = Driver(quota=8000)  # Few results are kept, so checking the invariants stays cheap.
+    # Few results and no failures are kept, so checking the invariants stays cheap.
+    driver = Driver(quota=8000, keeps_failures=False)
     for session, function in enumerate(functions, 1):
         driver.register(session, function)
     return driver

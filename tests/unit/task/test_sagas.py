@@ -159,7 +159,7 @@ def test_a_full_quota_neither_prevents_nor_evicts_a_compensation() -> None:
     driver.finish("a")
     driver.advance(2 * TTL)
 
-    assert driver.state_machine.tasks.size < 1000
+    assert driver["b"].traceback == ""
     assert driver.apply(ChangeTask("b", UNDO, "retry")) == "done"
     driver.finish("b")
     assert driver.running(2) == []

@@ -286,12 +286,12 @@ def test_the_errors_of_a_failing_backlog_do_not_outgrow_the_quota() -> None:
     assert driver.state_machine.tasks.size < 1.5 * 20_000
 
 
-def test_failed_tasks_leave_room_for_new_results_but_outlast_old_ones() -> None:
+def test_handled_failures_leave_room_for_new_results_but_outlast_old_ones() -> None:
     driver = Driver(quota=50_000)
     driver.register(1, FunctionSpec(NAME))
     for number in range(50):
         driver.enqueue(f"bad{number}", size=1000)
-        driver.finish(f"bad{number}", "failed")
+        driver.finish(f"bad{number}", "failed", is_handled=True)
 
     for number in range(30):
         driver.enqueue(f"good{number}")
@@ -470,15 +470,16 @@ def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
 @pytest.mark.seeds(4)
 def test_a_replica_that_restarts_from_any_snapshot_stays_identical(seed: int) -> None:
     rng = random.Random(seed)
-    steady = Driver(quota=6000)
-    restarted = Driver(quota=6000)
-    for _ in range(400):
+    steady = Driver(quota=6000, keeps_failures=False)
+    restarted = Driver(quota=6000, keeps_failures=False)
+    for step in range(400):
         operations = [random_operation(rng, steady) for _ in range(rng.randint(1, 4))]
         session = rng.randint(1, 3)
         is_lost = rng.random() < 0.05
         seconds = rng.choice([0.0, 0.0, 0.1, 3.0])
         restarted.state_machine.restore(restarted.state_machine.snapshot())
         for driver in (steady, restarted):
+            driver.keeps_failures = step >= 100  # The log begins in format 6.
             driver.apply(*operations, session=session)
             if is_lost:
                 driver.lose(session)

@@ -332,7 +332,8 @@ function Overview({ counts, filters, tools }) {
   if (!counts.length && !schedules.data?.length)
     return html`
       <${EmptyState} title="No tasks yet" example=${EXAMPLE}>
-        Tasks appear here from when they are enqueued until their results expire.
+        Tasks appear here from when they are enqueued until their results expire. Failed ones stay
+        until you retry or delete them.
       <//>
     `;
   const taskColumns = [
