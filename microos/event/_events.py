@@ -17,6 +17,7 @@ from microos._base import limits
 from microos._base.failures.exceptions import MultiStepChange
 from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.security.access import ADMIN
+from microos._base.telemetry.log_record import log_event
 from microos._base.values import UNTYPED
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
@@ -126,8 +127,8 @@ class Events(Handle):
     ) -> list[FailedEvent]:
         """Return a consumer group's dead letters that have been neither retried nor skipped.
 
-        Only the group's latest 2,048 dead letters are considered, and those that the caller isn't
-        authorized to read are omitted.
+        The retention period doesn't remove them. Those that the caller isn't authorized to read are
+        omitted.
 
         Args:
             group: The name of the group.
@@ -160,7 +161,8 @@ class Events(Handle):
 
         Raises:
             ValueError: If `id` is malformed.
-            RejectedError: If there is no such group.
+            RejectedError: If there is no such group, or if it wouldn't get the dead letter, because
+                it no longer has the topic or has had no consumer for a week.
             UnauthorizedError: If the caller lacks the scope `microos:event:write`, or may not read
                 the event. Republishing a dead letter also requires write access to its topic.
             NoQuorumError, UncertainError, LimitError: As for `Topic.publish`. It is safe to call
@@ -196,7 +198,7 @@ class Events(Handle):
         return await self._failures.resolve(group, id, action, timeout)
 
     async def discard(self, group: str, *, timeout: float = TIMEOUT) -> int:
-        """Skip all of a consumer group's dead letters, including those too old to be listed.
+        """Skip all of a consumer group's dead letters, which frees the room that they take up.
 
         Dead letters that the caller isn't authorized to read are left alone, and a retry that is in
         progress may still redeliver its events. The request is recorded in the audit log.
@@ -217,7 +219,8 @@ class Events(Handle):
         """Republish the dead letters of a topic.
 
         Each event is redelivered only to the consumer group that failed to handle it. Dead letters
-        that have already been retried or skipped are left out.
+        that have already been retried or skipped are left out. So are those of a group that no
+        longer has the topic, or has had no consumer for a week, and they stay unresolved.
 
         Args:
             topic: The topic name, with or without the `.dlq` suffix.
@@ -388,7 +391,8 @@ class Events(Handle):
     async def delete_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
         """Delete a consumer group that has no consumers, along with its offsets.
 
-        If a consumer later joins a group with the same name, the group is recreated from scratch.
+        This gives up the group's unhandled events and dead letters, and logs a warning if it has
+        any. If a consumer later joins a group with the same name, it is recreated from scratch.
 
         Args:
             group: The name of the group.
@@ -422,6 +426,15 @@ class Events(Handle):
 
         with MultiStepChange(done_so_far):
             await self._kernel.log.execute(GroupStateMachine, DeleteGroup(group), timeout=timeout)
+        if info.lag or info.dead_letters:
+            log_event(
+                self._kernel.runtime.observe,
+                "warning",
+                "event.group_deleted",
+                group=group,
+                lag=info.lag,
+                dead_letters=info.dead_letters,
+            )
 
     def _authorize_deletion(self, name: str) -> None:
         """Raise `UnauthorizedError` unless the current actor may delete a group."""

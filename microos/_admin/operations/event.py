@@ -457,8 +457,8 @@ async def skip(
 async def discard(node: Node, group: GroupName, *, timeout: float) -> DeadLettersDiscarded:
     """Discard all of a consumer group's dead letters.
 
-    This includes the dead letters that are too old for `microos event dead-letters` to list. The
-    command is recorded in the audit log.
+    Dead letters don't expire, so they take up the group's share of the event log until they are
+    retried or discarded. The command is recorded in the audit log.
 
     Example:
         microos event discard mailer --yes
@@ -482,7 +482,7 @@ async def retry_topic(node: Node, topic: TopicName, *, timeout: float) -> DeadLe
     "event.delete_group",
     scope="microos:event:write",
     http="DELETE /groups/{group}",
-    confirm="consumer group {group} and its offsets will be deleted",
+    confirm="consumer group {group} will be deleted, with its unhandled events and dead letters",
     show="consumer group {group} deleted",
 )
 async def delete_group(
@@ -493,8 +493,9 @@ async def delete_group(
 ) -> GroupDeleted:
     """Delete a consumer group that has no consumers.
 
-    The group's offsets are deleted too. If a consumer joins GROUP later, the group is recreated and
-    by default starts from the oldest retained event.
+    The log stops keeping the group's unhandled events and dead letters, as listed by
+    `microos event groups`. If a consumer joins GROUP later, the group is recreated and by default
+    starts from the oldest event that hasn't expired.
 
     Example:
         microos event delete-group mailer

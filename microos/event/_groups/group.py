@@ -106,6 +106,8 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """Oldest first. It stays empty until a release changes the topics."""
     standbys: list[Standby] = []
     loss: GroupLoss = GroupLoss()
+    left_at: int = 0
+    """The position of the Raft log entry that last removed a consumer. Later events exceed it."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -178,6 +180,10 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
             or not has_passed(offsets, entry)
             or uncovered(entry.patterns, by=wanted) != uncovered(entry.patterns, by=self.patterns)
         ]
+        if not self.consumers:
+            # The release has replaced all of the old consumers, and may have published before it
+            # could join. So like its other topics, the added ones begin where those have stopped.
+            end = min(end, max(self.left_at, *(each.position for each in offsets)))
         self.saved = with_added(self.saved, self.patterns, patterns, end, now)
         self.standbys = [*self.standbys, Standby(patterns)][-STANDBYS_MAX:]
         return True

@@ -60,6 +60,7 @@ from microos.event._store import EventBroker, suppress_gap
 from microos.event._topic import (
     DEAD_LETTER_SUFFIX,
     PLATFORM_PREFIX,
+    matches_any,
     may_see,
     require_read,
     require_write,
@@ -406,10 +407,24 @@ class EventFailures:
                 f"dead letter {letter.position:x} has expired or is unavailable on all nodes, so "
                 "it can only be skipped"
             )
+        if obstacle := self._why_undeliverable(group, letter.topic):
+            raise RejectedError(f"dead letter {letter.position:x} was not retried: {obstacle}")
         with MultiStepChange() as change:
             retry = _Retry(letter.topic, by, timeout, change, published_ids=set())
             count = await self._republish(retry, group, [letter.stored])
         return count > 0
+
+    def _why_undeliverable(self, name: str, topic: str) -> str:
+        """Return why retrying a group's dead letter would lose it, or an empty string."""
+        group = self._state_machine.groups.get(name)
+        if group is not None and not matches_any(group.wanted_patterns(), topic):
+            return (
+                f"consumer group {name!r} no longer has the topic {topic!r}; add it to the handler "
+                f"again, or give up its dead letters with `microos event discard {name}`"
+            )
+        if group is not None and group.hold == "ended":
+            return f"consumer group {name!r} has had no consumer for a week; start one first"
+        return ""
 
     async def discard(self, group: str, timeout: float) -> int:
         """See `Events.discard`."""
@@ -449,7 +464,8 @@ class EventFailures:
             retry = _Retry(topic, by, timeout, change, published_ids)
             async for page in PageIterator(self._reads, dead_letters):
                 for group, letters in _by_group(page).items():
-                    count += await self._republish(retry, group, letters)
+                    if not self._why_undeliverable(group, topic):
+                        count += await self._republish(retry, group, letters)
         return count
 
     async def _redelivery_ids(self, topic: str, *, after: int) -> set[str]:

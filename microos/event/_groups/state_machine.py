@@ -246,19 +246,17 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     def _record_use(self, group: ConsumerGroup, stamp: CommandStamp) -> None:
         if self._timed_since is not None:
             group.used_at = stamp.time
-        group.idle_since = self._now
+        if self._clock is not None:
+            group.idle_since = self._now
 
     def _check_holds(self, events: list[object]) -> None:
         """End the holds of abandoned groups, and of the releases that have been rolled back."""
         for name, group in self.groups.items():
             if group.consumers and group.standbys:
-                # A consumer that stands by keeps trying to join, which resets its count. A webhook
-                # only shows itself when it registers, so we wait for it as long as for a group.
-                week = ABANDONED_AFTER / 1e6 / CHECK_INTERVAL
-                patience = week if group.is_push else STANDBY_CHECKS
+                # A consumer that stands by keeps trying to join, which resets its count.
                 for standby in group.standbys:
                     standby.missed_checks += 1
-                waiting = [each for each in group.standbys if each.missed_checks <= patience]
+                waiting = [each for each in group.standbys if each.missed_checks <= STANDBY_CHECKS]
                 if len(waiting) < len(group.standbys):
                     group.standbys = waiting
                     events.append(GroupChanged(name))
@@ -628,6 +626,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             (consumer, state) for consumer, state in group.consumers if consumer not in removed
         ]
         self._record_use(group, stamp)
+        if self._clock is not None:
+            group.left_at = pack_position(stamp.epoch, stamp.index)
         self._rebalance(name, events)
 
     def _rebalance(self, name: str, events: list[object]) -> None:
@@ -663,9 +663,12 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             return {}
         return {n: state for n, state in enumerate(group.partitions) if state.owner == consumer}
 
+    def hold(self, name: str) -> Hold:
+        """Return what a group needs of the log. Cost: O(unacknowledged events)."""
+        return Hold(name, self.groups[name], self.failures[name])
+
     def holds(self) -> dict[str, Hold]:
-        """Return what each group needs of the log. Cost: O(groups + unacknowledged events)."""
-        return {name: Hold(name, group, self.failures[name]) for name, group in self.groups.items()}
+        return {name: self.hold(name) for name in self.groups}
 
     def idle_time(self, group: ConsumerGroup) -> int:
         """Return for how many microseconds of running time a group has had no consumer."""

@@ -9,8 +9,8 @@ from weakref import WeakSet
 import trio
 
 from microos._kernel.kernel import Kernel
+from microos.event._groups.group import ConsumerGroup
 from microos.event._groups.log_consumer import LogConsumer
-from microos.event._groups.state_machine import ConsumerGroup
 from microos.event._groups.subscriber import GroupConsumer
 from microos.event._kafka import reader
 from microos.event._kafka.cluster import KafkaCluster, Partition

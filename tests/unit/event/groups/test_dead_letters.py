@@ -81,7 +81,7 @@ def test_only_a_poison_event_alerts_and_its_remedies_outlive_the_consumer() -> N
 
 
 @pytest.mark.slow
-def test_dead_letters_count_until_they_are_resolved_or_expire(
+def test_dead_letters_count_until_they_are_resolved(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "DEAD_LETTERS_LISTED", 4)
@@ -94,7 +94,7 @@ def test_dead_letters_count_until_they_are_resolved_or_expire(
         await cluster.sleep(5.0)
         assert (await gauges(cluster), await alerts(cluster)) == ([0, 0, 8], {"dead_letters"})
         rejected, interrupted, *_ = letters = await events.dead_letters("mailer")
-        assert [letter.value for letter in letters] == [4, 5, 6, 7]
+        assert [letter.value for letter in letters] == list(range(8))
 
         await events.retention(quotas={"order.placed": 1})
         with pytest.raises(LimitError):
@@ -114,7 +114,7 @@ def test_dead_letters_count_until_they_are_resolved_or_expire(
         assert await gauges(cluster) == [0, 0, 7]
         assert await events.retry("order.placed") == 7
         await cluster.sleep(10.0)
-        assert mailer.handled == [0, 1, 2, 3, 5, 6, 7]
+        assert mailer.handled == [1, 2, 3, 4, 5, 6, 7]
         assert (await gauges(cluster), await alerts(cluster)) == ([0, 0, 0], set())
 
         # An event whose dead letter can't be stored blocks its key, so it counts as failing.
@@ -129,12 +129,16 @@ def test_dead_letters_count_until_they_are_resolved_or_expire(
         for _ in range(3):
             await events.topic("other").publish(None)
             await cluster.sleep(20.0)
-        assert (await gauges(cluster), await events.dead_letters("mailer")) == ([0, 0, 0], [])
+        assert (await gauges(cluster), await alerts(cluster)) == ([0, 0, 1], {"dead_letters"})
+        assert [letter.is_available for letter in await events.dead_letters("mailer")] == [True]
+        assert await events.retry("order.placed") == 1
+        await cluster.sleep(2.0)
+        assert len(mailer.handled) == 8
 
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
 
 
-def test_discarding_includes_the_dead_letters_that_are_not_listed(
+def test_discarding_includes_the_older_dead_letters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "DEAD_LETTERS_LISTED", 2)
