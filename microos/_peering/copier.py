@@ -4,8 +4,8 @@ The offsets are committed together with the copies, and only if they haven't mov
 them (`CopyEvents`). So neither a crash nor two members that copy at the same time can lose or
 repeat an event, and no election is needed. A copy names its peering, and is never exported again.
 
-A topic that the other cluster refuses, or that has filled its quota here, waits at its own offset
-while the others go on (`offsets.py`).
+A topic that the other cluster refuses, or that has no room here, waits at its own offset while
+the others go on (`offsets.py`).
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from microos._peering.offsets import TopicOffsets, split_old_offset
 from microos._peering.remote import MESSAGE_LENGTH, RemoteCluster
 from microos._peering.state_machine import Peering
 from microos.errors import ConflictError, MicroosError, RemoteProtocolError, UnavailableError
+from microos.event._log.kept import share_advice
 from microos.event._log.provenance import Provenance
 from microos.event._log.state_machine import CopyEvents, CopyOffset
 from microos.event._parts import EventParts
@@ -130,9 +131,11 @@ class EventCopier:
         for name, text in self._refused.items():
             reason = f"cluster {self._peering.name!r} says: {text[:MESSAGE_LENGTH]!r}"
             names_by_reason.setdefault(reason, []).append(name)
-        if self._over_quota:
+        for topic in self._over_quota:
             reason = "our quota is used up; increase it with `microos event retention`"
-            names_by_reason[reason] = list(self._over_quota)
+            if group := self._log.state_machine.full_group(topic):
+                reason = f"consumer group {group!r} has filled its share; {share_advice(group)}"
+            names_by_reason.setdefault(reason, []).append(topic)
         problems = [
             f"the events of {', '.join(map(repr, names))[:MESSAGE_LENGTH]} wait, because {reason}"
             for reason, names in list(names_by_reason.items())[-3:]
@@ -243,6 +246,14 @@ class EventCopier:
             self._is_behind = True
             return False
 
+        old = offsets.stored
+        if offsets.follow(batch.periods):
+            # Its disks were rolled back, which may also have destroyed events that we hadn't read.
+            new = replace(offsets.stored, lost_at=self._clock.wall())
+            await self._commit(CopyEvents(self._peering.name, old, new, ()))
+            self._is_behind = True
+            return False
+
         copies, end = self._copies_that_fit(batch, offsets)
         is_waiting = bool(self._refused or self._over_quota)
         is_behind = is_waiting or end < batch.end
@@ -251,7 +262,6 @@ class EventCopier:
         # because only a command makes the old copies expire.
         parts = list(in_batches(copies, lambda copy: (copy[1],))) or [[]]
         for part in parts:
-            old = offsets.stored
             positions = [position for position, _ in part]
             offsets.advance(request, [*positions, end] if part is parts[-1] else positions)
             if is_waiting:
@@ -263,6 +273,7 @@ class EventCopier:
             if offsets.stored != old or self._over_quota:
                 records = tuple([record for _, record in part])
                 await self._commit(CopyEvents(self._peering.name, old, offsets.stored, records))
+            old = offsets.stored
 
         self._is_behind = is_behind
         if not is_behind:
@@ -336,7 +347,7 @@ class EventCopier:
         copies: list[tuple[int, bytes]] = []
         sizes: dict[str, int] = {}
         for position, record in batch.events:
-            copy = self._copy_of(record, position, offsets.publisher_of(position))
+            copy = self._copy_of(record, position, offsets)
             sizes[record.topic] = sizes.get(record.topic, 0) + len(copy)
             if sizes[record.topic] > self._log.state_machine.room(record.topic):
                 self._over_quota[record.topic] = len(copy)
@@ -350,12 +361,14 @@ class EventCopier:
             emit = self._kernel.telemetry.emit
             log_event(emit, "error", "peering.events_lost", peering=copy.peering)
 
-    def _copy_of(self, record: EventRecord, position: int, cluster_id: str) -> bytes:
-        """Return the encoded copy of an event that was published in the cluster with this ID."""
+    def _copy_of(self, record: EventRecord, position: int, offsets: TopicOffsets) -> bytes:
+        """Return the encoded copy of an event."""
         name = self._peering.name
         id = effective_id(record, position)
-        if not record.id:  # A generated ID is a position, which a rebuilt cluster uses again.
-            id = f"{cluster_id[:8]}/{id}"
+        if not record.id:
+            # A generated ID is a position, which a rebuilt or rolled-back cluster uses again.
+            rollbacks = offsets.stored.rollbacks
+            id = f"{offsets.publisher_of(position)[:8]}{f'.{rollbacks}' if rollbacks else ''}/{id}"
         copy = replace(
             record,
             # Handlers detect redeliveries by the ID, and two clusters may well use the same one.

@@ -250,7 +250,9 @@ class Exports:
         before = await store.search(EventFilter(), limit=0)
         events, position, has_gap = await self._scan(request, after)
         # A node that is cut off from its cluster would claim forever that nothing has happened.
-        if request.topics and position == after and not await self._auth.log.catch_up():
+        # If it lacked the reader's latest period, it would also look as if it had been rolled back.
+        is_unsure = position == after or request.period not in (None, *before.periods)
+        if request.topics and is_unsure and not await self._auth.log.catch_up():
             raise NoQuorumError("this node can't reach its cluster's leader, so it may lack events")
         log = await store.search(EventFilter(), limit=0)
         if log.provenance != before.provenance:
@@ -269,8 +271,16 @@ class Exports:
         # A new reader, which names no cluster, hasn't missed what was gone before it came.
         has_gap = bool(request.after.cluster_id) and (has_gap or after < log.forgotten <= position)
         offset = CopyOffset(cluster_id, position)
+        periods = log.periods if request.topics and log.periods[-1:] != (request.period,) else ()
         return EventBatch(
-            tuple(events), offset, log.position, has_gap, log.provenance, refused, log.expired
+            tuple(events),
+            offset,
+            log.position,
+            has_gap,
+            log.provenance,
+            refused,
+            log.expired,
+            periods,
         )
 
     async def _scan(
@@ -287,7 +297,7 @@ class Exports:
             page = await self._events.store.read(
                 position, EventFilter(request.topics), until=deadline
             )
-            has_gap = has_gap or position < page.expired or page.evicted > 0
+            has_gap = has_gap or page.missed > 0 or page.evicted > 0
             position = page.position
             for stored in page.events:
                 if request.until is not None and stored.position > request.until:

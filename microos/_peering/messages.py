@@ -23,7 +23,7 @@ from msgspec import Meta
 from microos._base import limits
 from microos._kernel.membership.health import Health
 from microos.discovery._record import EndpointOptions
-from microos.event._log.provenance import Position, Provenance
+from microos.event._log.provenance import PERIODS_MAX, EventPeriod, Position, Provenance
 from microos.event._log.state_machine import CopyOffset
 from microos.event._record import EventRecord
 from microos.event._topic import matches_any
@@ -150,6 +150,8 @@ class EventsRequest(msgspec.Struct, frozen=True, array_like=True):
     """Asks which of these topics and patterns are still refused."""
     size_max: Count = BODY_MAX
     """The bytes that the events may have. The first one is sent regardless."""
+    period: EventPeriod | None = None
+    """The latest period that the reader knows."""
 
     def leaves_out(self, topic: str) -> bool:
         return topic not in self.topics and matches_any(self.without, topic)
@@ -169,4 +171,6 @@ class EventBatch(msgspec.Struct, frozen=True, array_like=True):
     refused: Annotated[dict[_Name, str], Meta(max_length=2 * limits.PEERING_TOPICS_MAX)] = {}
     """Why topics or patterns can't be read. The batch ends before their first event."""
     expired: Position = 0
-    """The position of the newest event that the log no longer retains, on any topic."""
+    """The position of the newest expired event on any topic."""
+    periods: Annotated[tuple[EventPeriod, ...], Meta(max_length=PERIODS_MAX)] = ()
+    """The log's periods, unless the reader knows the latest."""

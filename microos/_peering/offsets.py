@@ -22,7 +22,13 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._peering.messages import EventsRequest
 from microos.errors import LimitError
-from microos.event._log.provenance import Provenance, epoch_of
+from microos.event._log.provenance import (
+    PERIODS_KNOWN,
+    EventPeriod,
+    Provenance,
+    epoch_of,
+    last_shared,
+)
 from microos.event._log.state_machine import CopyOffset, ReadPosition
 from microos.event._topic import matches_any, topic_matches
 
@@ -90,7 +96,42 @@ class TopicOffsets:
             CopyOffset(self._cluster_id if has_read else "", after),
             until=min([each for each in (ready | patterns).values() if each > after], default=None),
             without=tuple(without),
+            period=next(reversed(self._periods), None),
         )
+
+    @property
+    def _periods(self) -> tuple[EventPeriod, ...]:
+        return self.stored.periods if self.stored.periods_of == self._cluster_id else ()
+
+    def follow(self, periods: tuple[EventPeriod, ...]) -> bool:
+        """Take note of the log's periods, and return whether that has moved any offset back.
+
+        After its disks were rolled back, the other cluster gives new events the positions of some
+        that we have copied. We would skip those, so we go back to where the two logs fork.
+        """
+        if not periods or periods[-1] in self._periods:
+            return False
+        fork = last_shared(self._periods, periods)
+
+        def rewound(read: ReadPosition) -> ReadPosition:
+            # The positions from before a restore stay as they are, and `_in_log` limits them.
+            is_own = read.cluster_id == self._cluster_id
+            is_current = is_own and epoch_of(read.position) >= self._provenance.since
+            if fork is None or not is_current or read.position <= fork:
+                return read
+            return self._read_up_to(fork)
+
+        old = self.stored
+        topics = {name: tuple(map(rewound, read)) for name, read in old.topics.items()}
+        has_forked = topics != old.topics
+        self.stored = replace(
+            old,
+            topics=topics,
+            periods=periods[-PERIODS_KNOWN:],
+            periods_of=self._cluster_id,
+            rollbacks=old.rollbacks + has_forked,
+        )
+        return has_forked
 
     def advance(self, request: EventsRequest, positions: Iterable[int]) -> None:
         """Move the offsets of a request's topics past these positions, which must ascend."""

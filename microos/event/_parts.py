@@ -81,7 +81,9 @@ class EventParts:
             report_rejection,
         )
         if self.log is not None:
-            self.log.on_expired(self.consumer_groups.expired)
+            from microos.event._retention.thinning import ChunkThinner
+
+            self._thinner = ChunkThinner(kernel, self.log, self.consumer_groups)
 
         # Monitoring, and the operator's remedies for failing events.
         self._lag = LagMeter(groups, self.reads, self.broker)

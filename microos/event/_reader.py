@@ -44,6 +44,8 @@ class LogCursor(NamedTuple):
     position: int
     timeline: int
     """The `StoreReads.timeline` under which the position was obtained."""
+    known_gap: int | None = None
+    """The reader knows that events up to here may be gone. None means all that are gone now."""
 
 
 class StoreReads:
@@ -96,8 +98,10 @@ class StoreReads:
 
     async def read_after(
         self, cursor: LogCursor, event_filter: EventFilter
-    ) -> tuple[Sequence[StoredEvent], LogCursor]:
+    ) -> tuple[Sequence[StoredEvent] | None, LogCursor]:
         """Wait for a subscription's next events, and return them with the cursor that follows them.
+
+        The events are None if some have been removed before the reader got to them.
 
         Raises:
             UnauthorizedError: If the caller isn't, or is no longer, allowed to read the topic.
@@ -118,9 +122,14 @@ class StoreReads:
             if page is None:  # A change of the policy or of the timeline has cancelled the wait.
                 continue
 
+            if cursor.known_gap is None:
+                cursor = cursor._replace(known_gap=max(page.expired, page.missed))
+            elif page.missed > cursor.known_gap:
+                return None, cursor._replace(known_gap=page.missed)
+
             # Move past the page even if the caller may read none of it.
             self.report_evicted(page, event_filter)
-            cursor = LogCursor(page.position, cursor.timeline)
+            cursor = cursor._replace(position=page.position)
             events = self.readable(page.events)
             if events:
                 return events, cursor
@@ -130,7 +139,10 @@ class StoreReads:
         # The new timeline reuses the positions from the fork on, so a cursor that stayed beyond the
         # fork would skip events.
         last_shared = self._kernel.state_machines.forked_at - 1
-        return LogCursor(min(cursor.position, last_shared), self.timeline)
+        position = min(cursor.position, last_shared)
+        return LogCursor(
+            position, self.timeline, cursor.known_gap and min(cursor.known_gap, position)
+        )
 
     def report_evicted(self, page: EventPage, event_filter: EventFilter) -> None:
         if page.evicted:
@@ -155,6 +167,10 @@ class EventReader(ClosableIterator[Event[T]]):
     unreachable. Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed
     to read the topic. Cancelling a task that is waiting for an event leaves the subscription open.
 
+    A subscription doesn't keep events from expiring. If some are removed before it has read them,
+    iterating raises `RejectedError` with the reason `expired`, whose `facts["position"]` is the
+    newest that may be missing. To accept the gap, go on iterating.
+
     Don't instantiate this class yourself.
 
     Example:
@@ -172,7 +188,7 @@ class EventReader(ClosableIterator[Event[T]]):
         self._filter = event_filter
         self._codec = codec
         self._starts_at_end = after is None
-        self._cursor = LogCursor(after or 0, reads.timeline)
+        self._cursor = LogCursor(after or 0, reads.timeline, known_gap=after or None)
         self._pending: deque[StoredEvent] = deque()
         self._subscription: BrokerSubscription | None = None
 
@@ -185,7 +201,7 @@ class EventReader(ClosableIterator[Event[T]]):
             return self._subscription.close
         if self._starts_at_end:
             end = await self._reads.store.end()
-            self._cursor = LogCursor(end, self._cursor.timeline)
+            self._cursor = LogCursor(end, self._cursor.timeline, known_gap=end)
         return None
 
     @in_caller
@@ -205,11 +221,23 @@ class EventReader(ClosableIterator[Event[T]]):
             if self._subscription is None:
                 read = self._reads.read_after(self._cursor, self._filter)
                 found, self._cursor = await self._unless_closed(read)
+                if found is None:
+                    raise self._gap_error()
             else:
                 receive = self._reads.read_broker(self._subscription, self._filter)
                 found = await self._unless_closed(receive)
             self._pending.extend(found)
         return self._pending.popleft()
+
+    def _gap_error(self) -> RejectedError:
+        position, _, newest = self._cursor
+        return RejectedError(
+            f"events on {self._filter.patterns[0]!r} after position {position} have expired, up "
+            f"to position {newest}; to go on without them, keep iterating or subscribe with "
+            f"after={newest}; to miss none, use a handler with durable=True",
+            reason="expired",
+            position=newest,
+        )
 
 
 class PageIterator:

@@ -19,11 +19,12 @@ import msgspec
 
 from microos.errors import UnavailableError
 from microos.event._log.chunk import EventFilter
-from microos.event._log.provenance import Provenance
+from microos.event._log.kept import Share
+from microos.event._log.provenance import EventPeriod, Provenance
 from microos.event._record import EventRecord, StoredEvent
 
 if TYPE_CHECKING:
-    from microos.event._groups.state_machine import ConsumerGroup
+    from microos.event._groups.group import ConsumerGroup
 
 READ = "microos.event.read"
 """The RPC endpoint that accepts a `ReadEventsRequest` and returns an `EventPage`."""
@@ -61,15 +62,22 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
     evicted: int = 0
     """The number of skipped chunks, which a cluster without data directories had no memory for."""
     expired: int = 0
-    """The position of the newest event that the log no longer retains, on any topic."""
+    """The position of the newest expired event on any topic. Groups may keep some up to there."""
     provenance: Provenance = Provenance()
     """Only a search with a limit of 0 sets this field and the next, for peerings."""
     forgotten: int = 0
     """The position of the newest event whose loss an operator has accepted."""
+    missed: int = 0
+    """The newest event on the read's topics that followed its start but has been removed, or 0."""
+    shares: dict[str, Share] = {}
+    """Only set for `ReadEventsRequest.asks_for_shares`."""
+    periods: tuple[EventPeriod, ...] = ()
+    """Only set for a search with a limit of 0."""
 
-    def has_news(self, after: int) -> bool:
-        """Return whether a reader at this position must see the page, rather than keep waiting."""
-        return bool(self.events or self.evicted) or 0 < after < self.expired
+    @property
+    def has_news(self) -> bool:
+        """Whether the reader must see the page, rather than keep waiting."""
+        return bool(self.events or self.evicted or self.missed)
 
 
 class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -83,6 +91,8 @@ class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
     limit: Annotated[int, msgspec.Meta(ge=0)] = 0
     offset: Annotated[int, msgspec.Meta(ge=0)] = 0
     reverse: bool = False
+    asks_for_shares: bool = False
+    """Whether to run `EventStore.shares` instead."""
 
 
 class EventStore(Protocol):
@@ -90,6 +100,9 @@ class EventStore(Protocol):
 
     async def end(self) -> int:
         """Return the position of the newest event."""
+
+    async def shares(self) -> dict[str, Share]:
+        """Return the groups' shares that are at least half full."""
 
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """Return the next matching events after a position.

@@ -99,7 +99,8 @@ class Topic(Handle, Generic[T]):
             OverloadedError: If it would time out behind other writes, and so wasn't stored.
             UncertainError: If the event may or may not have been stored. If you passed an `id`, it
                 is safe to retry.
-            LimitError: If the event is too large, or the topic has reached its quota.
+            LimitError: If the event is too large, the topic has reached its quota, or one of its
+                consumer groups has filled its share with unhandled events and dead letters.
             UnauthorizedError: If the caller isn't allowed to publish to the topic.
             TypeError: If `value` is not of the topic's type, or can't be encoded.
             ValueError: If the topic is a pattern or a platform topic.
@@ -250,8 +251,9 @@ class Topic(Handle, Generic[T]):
         """Return an async iterator over the events on this topic, in log order.
 
         The subscription starts when you enter its `async with` block or, if you don't use one, on
-        the first read. By default, it yields only the events published from that point on. A slow
-        reader doesn't miss events unless they expire before being read.
+        the first read. By default, it yields only the events published from that point on. If
+        events expire before you have read them, iterating raises `RejectedError` (see
+        `EventReader`).
 
         Every subscription receives every matching event. To distribute events across nodes instead,
         declare a handler with `Service.on` and `durable=True`.

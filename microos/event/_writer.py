@@ -204,6 +204,7 @@ class EventWriter:
         """Append another cluster's events, and forward them to transient subscribers."""
         if command.records:
             await self._kernel.log.require_data_dirs("another cluster's events", TIMEOUT)
+        command = msgspec.structs.replace(command, spares_needed=True)
         await self._kernel.log.execute(EventStateMachine, command, timeout=TIMEOUT)
         if command.records and not self._messages.is_prepared:
             await self._learn_subscribers(TIMEOUT)

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from shlex import quote
 from typing import NamedTuple
 
 from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LAG_MAX
+from microos.event._log.kept import share_advice
 from microos.event._store import GAP_ADVICE
 from microos.monitor._findings import Finding, format_names, pluralize
-from microos.monitor._snapshot import ClusterSnapshot
+from microos.monitor._snapshot import DATA_LOSS_WINDOW, ClusterSnapshot
 
 CATCH_UP_TIME = 300.0
 """A group isn't reported while it reduces its backlog fast enough to clear it in these seconds."""
+
+DAY = 86_400.0
 
 
 def _check_unavailable_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -35,6 +39,61 @@ def _check_unavailable_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             ),
             advice=GAP_ADVICE,
         )
+
+
+def _check_shares(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for name, share in sorted(snapshot.event_shares.items()):
+        topics = format_names(dict.fromkeys(share.patterns))
+        if share.is_full:
+            state = f"fill its share, so new events on {topics} are refused"
+        else:
+            percent = 100 * share.used // share.size
+            state = f"take {percent}% of its share; at 100%, new events on {topics} are refused"
+        yield Finding(
+            "event_share",
+            "critical" if share.is_full else "warning",
+            kind="group",
+            subject=name,
+            problem=(
+                f"the unhandled events and dead letters that consumer group {name} keeps beyond "
+                f"the retention policy {state}"
+            ),
+            advice=share_advice(name),
+        )
+
+
+def _check_losses(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for group in snapshot.groups:
+        lost = f"{pluralize(group.lost, 'event')} that it had yet to finish"
+        if not group.is_holding:
+            problem = (
+                f"consumer group {group.name} has had no consumer for a week, so it loses its "
+                f"unhandled events as they expire; it has lost {lost}"
+            )
+        elif group.lost and (
+            not group.consumers or snapshot.time - group.lost_at < DATA_LOSS_WINDOW
+        ):
+            problem = f"consumer group {group.name} has lost {lost}, because they expired"
+        else:
+            continue
+        advice = _start_or_delete(group)
+        if group.consumers:
+            advice = (
+                "publish them again if they matter; if the group still lags, add consumers or "
+                "raise `microos event retention --size`"
+            )
+        yield Finding(
+            "events_lost",
+            "warning",
+            kind="group",
+            subject=group.name,
+            problem=problem,
+            advice=advice,
+        )
+
+
+def _start_or_delete(group: GroupInfo) -> str:
+    return f"start the consuming service, or run `microos event delete-group {quote(group.name)}`"
 
 
 def _check_failing_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -83,14 +142,22 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         # An event that keeps failing would be the oldest, and so make the group look as if it were
         # falling behind. `_check_failing_events` reports it instead.
         is_age_meaningful = has_waiting_event and not group.stuck
-        if group.lag and not group.consumers:
+        if not group.is_holding:
+            continue  # `_check_losses` reports it.
+        if group.idle >= DAY:
+            # A release may have renamed the group. Name it long before that costs any events.
+            problem = (
+                f"no running service has declared consumer group {group.name} for "
+                f"{pluralize(int(group.idle // DAY), 'day')}; it has a lag of "
+                f"{pluralize(group.lag, 'event')}, and starts to lose its events after a week"
+            )
+            advice = _start_or_delete(group)
+        elif group.lag and not group.consumers:
             problem = (
                 f"consumer group {group.name} has no consumers and a lag of "
                 f"{pluralize(group.lag, 'event')}"
             )
-            advice = (
-                f"start the consuming service, or run `microos event delete-group {group.name}`"
-            )
+            advice = _start_or_delete(group)
         elif is_age_meaningful and _is_group_behind(group, snapshot):
             problem = (
                 f"consumer group {group.name} is stuck or falling behind: it has a lag of "
@@ -147,4 +214,11 @@ def is_falling_behind(now: Backlog, before: Backlog | None, harmless_age: float)
     return progress < (now.time - before.time) / CATCH_UP_TIME
 
 
-EVENT_RULES = (_check_unavailable_events, _check_failing_events, _check_dead_letters, _check_lag)
+EVENT_RULES = (
+    _check_unavailable_events,
+    _check_shares,
+    _check_losses,
+    _check_failing_events,
+    _check_dead_letters,
+    _check_lag,
+)

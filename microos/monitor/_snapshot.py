@@ -33,6 +33,7 @@ from microos.discovery._eligibility import Eligibility, Standing
 from microos.discovery._instance import Instance
 from microos.errors import MicroosError
 from microos.event._groups.info import GroupInfo
+from microos.event._log.kept import Share
 from microos.event._parts import EventParts
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.kv._buckets import Buckets
@@ -146,6 +147,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """Whether automatic replacement is paused because too many replica owners failed together."""
     services: tuple[ServiceHealth, ...] = ()
     groups: tuple[GroupInfo, ...] = ()
+    event_shares: dict[str, Share] = {}
+    """The groups' shares that are at least half full."""
     tasks: TaskReading = TaskReading(0.0)
     earlier_tasks: TaskReading = TaskReading(0.0)
     """The tasks some seconds ago, to show trends. Its time is 0 if they weren't read."""
@@ -306,6 +309,7 @@ class _SnapshotReader:
             self._fields["calls"] = await self._kernel.runtime.work(lambda: recent_calls(history))
 
     async def _read_groups(self) -> None:
+        self._fields["event_shares"] = await self._node.events.store.shares()
         # Hiding the groups whose topics the caller can't read would give a false all-clear.
         groups = tuple(await self._node.events.all_groups())
         self._fields["groups"] = groups

@@ -72,7 +72,7 @@ _decode: Decoder[_ChunkFile] = Decoder(_ChunkFile)
 
 
 class EventChunk:
-    """A run of consecutive events, indexed by position, topic and key hash."""
+    """A run of events in log order, indexed by position, topic and key hash."""
 
     def __init__(self) -> None:
         self.topics: dict[str, int] = {}
@@ -96,6 +96,18 @@ class EventChunk:
     def bounds(self) -> tuple[int, int]:
         """The positions of the first and last events. The chunk must not be empty."""
         return self._positions[0], self._positions[-1]
+
+    def with_topics(self) -> Iterator[tuple[str, StoredEvent]]:
+        """Yield each event with its topic, without decoding it."""
+        topics = list(self.topics)
+        return zip(map(topics.__getitem__, self._numbers), self, strict=True)
+
+    def topic_sizes(self) -> dict[str, int]:
+        """Return the total size of each topic's events in bytes."""
+        sizes = dict.fromkeys(self.topics, 0)
+        for topic, stored in self.with_topics():
+            sizes[topic] += len(stored.record)
+        return sizes
 
     def add(self, topic: str, stored: StoredEvent) -> None:
         self._positions.append(stored.position)
@@ -181,7 +193,7 @@ def decode_chunk(data: bytes) -> EventChunk:
     chunk.topics = {topic: number for number, topic in enumerate(file.topics)}
     chunk.size = sum(map(len, file.records))
     lengths = {len(column) for column in (file.positions, file.numbers, file.keys, file.records)}
-    has_unknown_topic = max(file.numbers, default=-1) >= len(file.topics)
+    has_unknown_topic = max(file.numbers, default=-1) >= len(chunk.topics)
     if len(lengths) > 1 or has_unknown_topic:
         raise RemoteProtocolError("malformed event chunk: incomplete index")
     return chunk

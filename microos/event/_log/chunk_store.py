@@ -36,6 +36,8 @@ class ChunkStore:
         """Serializes writes and cleanups, which could otherwise clobber a temporary file."""
         self.on_damage: Callable[[], None] = lambda: None
         """Called when a chunk file is found to be missing, corrupt or unreadable."""
+        self.pins = 0
+        """The number of backups that may still read chunks which have since been removed."""
         self.read_error = ""
         """Why a file couldn't be read since the last `reread`, or empty."""
 
@@ -150,7 +152,7 @@ class ChunkStore:
             await self.flush()
         except StorageError:
             # Free up disk space for the next attempt. The last snapshot may refer to the deleted
-            # files, but replaying the Raft log from that snapshot removes their events anyway.
+            # files, but replaying the Raft log from that snapshot removes or replaces them anyway.
             await self.remove_old()
             raise
         # Retain the previous snapshot's chunk files until the new snapshot has been written.
@@ -169,7 +171,8 @@ class ChunkStore:
                 for name in await self._disk.names():
                     # A snapshot from the leader may replace the state during this loop, so
                     # recompute the set of live files for each deletion.
-                    if is_numbered(name, "events-") and name not in kept | self._current():
+                    is_unused = is_numbered(name, "events-") and name not in kept | self._current()
+                    if is_unused and not self.pins:
                         self._files.discard(name)
                         if name in discarded:
                             await self._disk.rename(name, f"forgotten-{name}")

@@ -4,13 +4,15 @@
                              open chunk, newest chunks           from memory
                              older chunks                        from files, else from other members
 
-`chunk_store.py` stores this node's closed chunks, and `replication.py` fetches missing chunks
-from other nodes.
+`chunk_store.py` stores this node's closed chunks, `replication.py` fetches missing chunks from
+other nodes, and `event/_retention/` decides what remains of those that have expired.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 
@@ -22,17 +24,20 @@ from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.clock import next_second
 from microos._kernel.calls.incoming import IncomingCall
+from microos._kernel.consensus.retention import WAIT_MAX
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import advert_of
 from microos.errors import MicroosError, UnavailableError
 from microos.event._log.chunk import EventChunk, EventFilter, decode_chunk
 from microos.event._log.chunk_store import ChunkStore
+from microos.event._log.kept import Share
 from microos.event._log.loss_report import describe_chunk
 from microos.event._log.publisher import EventPublisher
 from microos.event._log.remote import RemoteLog
 from microos.event._log.replication import ChunkReplication
 from microos.event._log.state_machine import (
     CHUNKS_PER_RETENTION,
+    ChunkExpired,
     ChunkRemoved,
     ClosedChunk,
     DiscardChunks,
@@ -127,18 +132,20 @@ class EventLog:
         self._remote = RemoteLog(kernel)
         """The store to read from while this node is an observer."""
 
-        # Chunks that the retention policy has removed.
-        self._expiry_callbacks: list[Callable[[EventChunk], Awaitable[None]]] = []
-        """The callbacks that `on_expired` has registered."""
-        self._expiry_lock = trio.Lock()
-        """Ensures that expired chunks are loaded one at a time, to bound memory use."""
+        # Chunks that have expired.
+        self._reads_wait_until: float | None = None
+        self._pinned: dict[str, EventChunk] = {}
+        """The removed chunks that a backup may need, and that have no file."""
         self._has_old_files = False
         """Whether the files of expired chunks may still be on disk."""
+        self._epoch = 0
+        """The epoch in which the state machine last changed."""
         self._may_report_early_removal_at = -inf
         self._has_old_entries = False
         """Whether the Raft log's files may still hold expired events."""
         self._may_erase_at = self._clock.now()
-        self._timer = kernel.add_retention_timer(self.state_machine, ExpireEvents)
+        expire = partial(ExpireEvents, spares_needed=True)
+        self._timer = kernel.add_retention_timer(self.state_machine, expire)
 
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.calls.serve(READ, self._serve_read, while_draining=True)
@@ -146,31 +153,36 @@ class EventLog:
             kernel.state_machines.on_snapshot(self.chunk_store.save)
             kernel.tasks.on_start(self._manage_disk_space)
 
-    def on_expired(self, callback: Callable[[EventChunk], Awaitable[None]]) -> None:
-        """Call `callback` on the leader with each chunk that the retention policy removes."""
-        self._expiry_callbacks.append(callback)
-
     def _on_event(self, event: object) -> None:
+        state = self.state_machine
         if isinstance(event, StateMachineRestored):
             self._replication.wake()
-            self._has_old_files |= not self._kernel.log.is_local
+            # The files of a state that a backup has replaced must go. Those of a snapshot from the
+            # leader stay until the next snapshot, because ours on disk may still refer to them.
+            group = self._kernel.log.member_group
+            epoch = 0 if group is None else group.state_machines.epoch
+            self._has_old_files |= not self._kernel.log.is_local or 0 < self._epoch < epoch
         # Don't report Raft log entries replayed during startup, because a previous leader has
         # already reported them. What expires after downtime is news, although we aren't ready yet.
         is_news = self._kernel.members.health.phase == "ready" or self._timer.is_up_to_date
         should_report = self._kernel.log.leads() and is_news
         if isinstance(event, ChunkRemoved):
-            if should_report:
-                # Take the chunk before it is evicted, because there may be no file to load.
-                chunk = self.state_machine.chunk_in_memory(event.closed)
-                self._kernel.tasks.spawn(partial(self._run_expiry_callbacks, chunk or event.closed))
-                if event.is_early:
-                    self._report_early_removal()
-            self.state_machine.evict(event.closed.file)
-            self._loaded.pop(event.closed.file, None)
+            file = event.closed.file
+            must_pin = self.chunk_store.pins and (state.is_unsaved(file) or not state.keeps_files)
+            if must_pin and (chunk := state.chunk_in_memory(event.closed)):
+                self._pinned[file] = chunk
+            state.evict(file)
+            self._loaded.pop(file, None)
             self._has_old_files = True
             self._has_old_entries |= event.is_too_old
+        elif isinstance(event, ChunkExpired) and event.is_early and should_report:
+            self._report_early_removal()
         elif isinstance(event, PublishingPaused | PublishingResumed) and should_report:
             self._kernel.runtime.observe("event", event)
+        if self._reads_wait_until is not None and self._is_thinned(state.expired):
+            self._reads_wait_until = None
+        if (group := self._kernel.log.member_group) is not None:
+            self._epoch = group.state_machines.epoch
         self._timer.applied()
         self._changed.pulse()
 
@@ -187,18 +199,17 @@ class EventLog:
                 advice="use fewer topics, lower the retention size, or move events to Kafka",
             )
 
-    async def _run_expiry_callbacks(self, removed: ClosedChunk | EventChunk) -> None:
-        async with self._expiry_lock:
-            chunk = await self.load(removed)
-            if chunk is not None:
-                for callback in self._expiry_callbacks:
-                    await callback(chunk)
-
     # Reading.
 
     async def end(self) -> int:
         """See `EventStore`."""
         return self.state_machine.last if self._kernel.log.is_local else await self._remote.end()
+
+    async def shares(self) -> dict[str, Share]:
+        """See `EventStore`."""
+        if not self._kernel.log.is_local:
+            return await self._remote.shares()
+        return dict(self.state_machine.shares)
 
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
@@ -209,14 +220,14 @@ class EventLog:
         self, after: int, event_filter: EventFilter, until: float
     ) -> EventPage | None:
         """Like `read`, but return None if this node doesn't store the log."""
-        await self._timer.wait_until_removed()
+        await self._wait_until_removed(after)
         if after < self.state_machine.last or self._clock.now() >= until:
             # Yield to the scheduler explicitly, because this path may skip the wait below.
             await trio.lowlevel.checkpoint()
         while self._kernel.log.is_local:  # This node may become an observer at any time.
             if after < self.state_machine.last:
                 page = await self._next_page(after, event_filter)
-                if page.has_news(after) or self._clock.now() >= until:
+                if page.has_news or self._clock.now() >= until:
                     return page
                 after = page.position
             elif self._clock.now() < until:
@@ -239,7 +250,27 @@ class EventLog:
 
         evicted = await self._scan(event_filter, after, take)
         position = events[-1].position if events else max(after, end)
-        return EventPage(tuple(events), position, evicted, self.state_machine.expired)
+
+        # Ask for this last, because events may also be removed during the scan.
+        state = self.state_machine
+        missed = state.missed(event_filter.patterns, after)
+        return EventPage(tuple(events), position, evicted, state.expired, missed=missed)
+
+    async def _wait_until_removed(self, after: int) -> None:
+        """Let a read wait briefly for the removal of the expired events that it would return."""
+        await self._timer.wait_until_removed()
+        state = self.state_machine
+        end = state.expired
+        if after >= end or self._is_thinned(end) or not self._kernel.log.has_leader:
+            return
+        if self._reads_wait_until is None:  # If the leader is slow, only the first reads wait.
+            self._reads_wait_until = self._clock.now() + WAIT_MAX
+        with self._clock.timeout_at(self._reads_wait_until):
+            while not self._is_thinned(end):
+                await self._changed.wait()
+
+    def _is_thinned(self, position: int) -> bool:
+        return self.state_machine.thinned is None or self.state_machine.thinned >= position
 
     async def search(
         self, event_filter: EventFilter, *, limit: int, offset: int = 0, reverse: bool = False
@@ -249,7 +280,7 @@ class EventLog:
             return await self._remote.search(
                 event_filter, limit=limit, offset=offset, reverse=reverse
             )
-        await self._timer.wait_until_removed()
+        await self._wait_until_removed(0 if limit else self.state_machine.last)
         end = self.state_machine.last
         if not limit:  # This is how `RemoteLog.end` asks for the end.
             state = self.state_machine
@@ -259,6 +290,7 @@ class EventLog:
                 expired=state.expired,
                 provenance=state.provenance,
                 forgotten=state.forgotten,
+                periods=state.periods,
             )
         results = _SearchResults(limit=limit, offset=offset)
         start = end + 1 if reverse else 0
@@ -288,18 +320,27 @@ class EventLog:
         """
         evicted = 0
         # A candidate is either a chunk in memory, or only the descriptor of a closed one.
-        for number, candidate in enumerate(self._chunks(event_filter, start, reverse=reverse)):
-            # Yield between chunks too. Otherwise, skipping thousands of them would block the loop.
-            if number > 0:
-                await trio.lowlevel.checkpoint()
-            if not any(map(event_filter.matches_topic, candidate.topics)):
-                continue  # A descriptor lists its chunk's topics, which saves loading the file.
-            chunk = await self.load(candidate)
-            if chunk is None:
-                assert isinstance(candidate, ClosedChunk)
-                if candidate in self.state_machine.closed:  # Otherwise, it has just expired.
+        candidates = deque(self._chunks(event_filter, start, reverse=reverse))
+        while candidates:
+            candidate = candidates.popleft()
+            chunk = None
+            # A descriptor lists its chunk's topics, which may save loading the file.
+            if any(map(event_filter.matches_topic, candidate.topics)):
+                chunk = await self.load(candidate)
+                if chunk is None:
+                    assert isinstance(candidate, ClosedChunk)
+                    if not self.state_machine.has(candidate):
+                        # It has just been thinned, and what remains of it is in another chunk. That
+                        # may also have events which we have seen, so go on from this one's edge.
+                        edges = min(start, candidate.last + 1), max(start, candidate.first - 1)
+                        start = edges[0] if reverse else edges[1]
+                        candidates = deque(self._chunks(event_filter, start, reverse=reverse))
+                        continue
                     self.raise_unless_evicted(candidate)
                     evicted += 1
+            if chunk is None:
+                if candidates:  # Skipping thousands of chunks would otherwise block the loop.
+                    await trio.lowlevel.checkpoint()
                 continue
 
             indexes = chunk.indexes(start, reverse=reverse)
@@ -321,6 +362,8 @@ class EventLog:
             if not reverse and each.last <= after:
                 # Stop early: most readers are near the tail, and there can be thousands of chunks.
                 break
+            if reverse and each.first >= after:
+                continue
             if each.latest / 1e6 >= event_filter.since and each.earliest / 1e6 < event_filter.until:
                 chunks.append(each)
         return chunks if reverse else chunks[::-1]
@@ -332,12 +375,14 @@ class EventLog:
         if request.after is not None:
             until = self._clock.now() + request.wait
             page = await self._read_locally(request.after, event_filter, until)
-        elif self._kernel.log.is_local:
+        elif not self._kernel.log.is_local:
+            page = None
+        elif request.asks_for_shares:
+            page = EventPage((), 0, shares=await self.shares())
+        else:
             page = await self.search(
                 event_filter, limit=request.limit, offset=request.offset, reverse=request.reverse
             )
-        else:
-            page = None
         if page is None:
             raise UnavailableError(
                 "the event log is not available on this node; try another member"
@@ -350,17 +395,44 @@ class EventLog:
         """Load a chunk from memory, disk or another member. Return None if it is unavailable."""
         if isinstance(closed, EventChunk):
             return closed
-        chunk = self.state_machine.chunk_in_memory(closed) or self._loaded.pop(closed.file, None)
+        chunk = (
+            self.state_machine.chunk_in_memory(closed)
+            or self._loaded.pop(closed.file, None)
+            or self._pinned.get(closed.file)
+        )
         if chunk is None:
             data = await self.chunk_store.read(closed) or await self._replication.fetch(closed)
             if data is None:
                 return None
             chunk = decode_chunk(data)
-        if closed.last > self.state_machine.expired:
+        if self.state_machine.has(closed):
             self._loaded[closed.file] = chunk
         if len(self._loaded) > CHUNK_CACHE_SIZE:
             del self._loaded[next(iter(self._loaded))]
         return chunk
+
+    async def load_or_raise(self, closed: ClosedChunk) -> EventChunk | None:
+        """Like `load`, but follow it with `raise_unless_evicted`."""
+        chunk = await self.load(closed)
+        if chunk is None:
+            self.raise_unless_evicted(closed)
+        return chunk
+
+    @contextmanager
+    def pin(self) -> Iterator[None]:
+        """Let `load` find the chunks that are removed during the block.
+
+        A backup needs the events as of its log index. Their replacements wouldn't do, because those
+        lack what has been handled since, and the backup's offsets are older.
+        """
+        self.chunk_store.pins += 1
+        try:
+            yield
+        finally:
+            self.chunk_store.pins -= 1
+            if not self.chunk_store.pins:
+                self._pinned.clear()
+                self._has_old_files = True
 
     def raise_unless_evicted(self, closed: ClosedChunk) -> None:
         """Raise `UnavailableError` for a chunk that `load` didn't find, unless that is by design.
@@ -393,8 +465,12 @@ class EventLog:
         await self._kernel.log.barrier(timeout=timeout / 2)  # This node mustn't be the one cut off.
         lacking = [each for each in self.state_machine.closed if not self.chunk_store.holds(each)]
         lost = [closed for closed in lacking if await self.load(closed) is None]
-        if lost:
-            command = DiscardChunks(tuple(closed.first for closed in lost))
+        lost = [closed for closed in lost if self.state_machine.has(closed)]
+        for begin in range(0, len(lost), limits.EVENT_CHUNKS_MAX):
+            batch = lost[begin : begin + limits.EVENT_CHUNKS_MAX]
+            command = DiscardChunks(
+                tuple(closed.first for closed in batch), tuple(closed.digest for closed in batch)
+            )
             await self._kernel.log.execute(EventStateMachine, command, timeout=timeout / 2)
         descriptions = [describe_chunk(closed) for closed in lost]
         for each in descriptions:
@@ -431,9 +507,7 @@ class EventLog:
             await self._clock.sleep(DISK_POLL_INTERVAL)
 
     async def _remove_old_files(self) -> None:
-        # Unless the disk is nearly full, keep the files that expiry callbacks are still reading.
-        is_due = self._has_old_files and not self._expiry_lock.locked()
-        if is_due or self.state_machine.is_paused:
+        if self._has_old_files or self.state_machine.is_paused:
             self._has_old_files = False  # Clear it first, because more may expire meanwhile.
             await self.chunk_store.remove_old()
 
@@ -442,6 +516,7 @@ class EventLog:
         # busy cluster replaces those within minutes, but a quiet one would keep them for years.
         group = self._kernel.log.member_group
         is_due = self._has_old_entries and self._clock.now() >= self._may_erase_at
+        is_due &= self._is_thinned(self.state_machine.expired)  # Otherwise, more is about to go.
         if is_due and group is not None and group.consensus.erase_applied():
             self._has_old_entries = False
             # In a busy log something expires every minute, and a snapshot may be large.

@@ -11,6 +11,10 @@ either way, so each restore has to record what it brought.
 
 Each epoch of a cluster has one sequence of events, and a log holds some beginning of it. Other
 clusters rely on that to tell how much of the log they have copied (`_peering/offsets.py`).
+
+Voters whose disks are rolled back break that rule, because they reuse positions without knowing it.
+So the log also lists its periods, as `raft/lineage.py` does for the Raft log. A reader that has
+seen other periods can then tell where the two sequences fork.
 """
 
 from typing import Annotated
@@ -23,12 +27,39 @@ from microos._base.types import INDEX_BITS
 RESTORES_MAX = 64
 """How many backups of backups we remember. The events of earlier ones have long expired."""
 
+PERIODS_MAX = 256
+PERIODS_KNOWN = 8
+"""How many periods a log remembers, and how many a reader does."""
+
 Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 ClusterIdText = Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
 
 
 def epoch_of(position: int) -> int:
     return position >> INDEX_BITS
+
+
+class EventPeriod(msgspec.Struct, frozen=True, array_like=True):
+    """The events that one leader has appended, which end where the next period begins."""
+
+    first: Position
+    tag: Position
+    """A hash of the first event, which includes its publisher's time and trace."""
+
+
+def last_shared(known: tuple[EventPeriod, ...], periods: tuple[EventPeriod, ...]) -> int | None:
+    """Return the last position that means in a log what it meant when we saw the `known` periods.
+
+    The result is None if nothing suggests that the log has reused a position.
+    """
+    if not known or not periods or periods[-1] in known:
+        return None
+    for period in reversed(known):
+        if period in periods:
+            return periods[periods.index(period) + 1].first - 1
+    if len(periods) == PERIODS_MAX and known[-1].first < periods[0].first:
+        return None  # We have been away for so long that the log has forgotten ours.
+    return max(0, min(known[0].first, periods[-1].first) - 1)
 
 
 class RestoredEvents(msgspec.Struct, frozen=True, array_like=True):

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from microos._kernel.consensus.retention import clamp_time
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller
@@ -53,7 +55,7 @@ class EventPublisher:
         """Atomically append encoded `EventRecord`s.
 
         Raises:
-            LimitError: If a topic has reached its quota.
+            LimitError: If a topic has reached its quota, or a group's share is full.
             MicroosError: Any error raised by `kernel.log.execute`.
         """
         try:
@@ -66,6 +68,7 @@ class EventPublisher:
 
     async def set_retention(self, command: SetRetention, *, timeout: float) -> Retention:
         """Update the retention policy, and return the policy now in effect."""
+        command = replace(command, spares_needed=True)
         result = await self._kernel.log.execute(EventStateMachine, command, timeout=timeout)
         assert isinstance(result, RetentionResult)
         return result.retention
@@ -81,7 +84,7 @@ class EventPublisher:
     ) -> list[PublishResult]:
         batch = tuple(record for records in requests for record in records)
         wall = clamp_time(self._kernel.runtime.clock.wall())
-        command = PublishEvents(batch, closes_old_chunk=True, wall=wall)
+        command = PublishEvents(batch, closes_old_chunk=True, wall=wall, spares_needed=True)
         result = await self._kernel.log.execute(
             EventStateMachine, command, timeout=timeout, session=session
         )

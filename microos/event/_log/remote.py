@@ -11,6 +11,7 @@ from microos._kernel.consensus.ask_member.failover import MemberAsker, is_verdic
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, NoQuorumError
 from microos.event._log.chunk import EventFilter
+from microos.event._log.kept import Share
 from microos.event._store import GAP, READ, READ_WAIT, EventPage, ReadEventsRequest
 from microos.rpc.messages import LONG_POLL
 
@@ -37,12 +38,16 @@ class RemoteLog:
         """See `EventStore`."""
         return (await self.search(EventFilter(), limit=0)).position
 
+    async def shares(self) -> dict[str, Share]:
+        """See `EventStore`."""
+        return (await self._request(ReadEventsRequest(EventFilter(), asks_for_shares=True))).shares
+
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
         while True:
             wait = min(READ_WAIT, max(0.0, until - self._clock.now()))
             page = await self._request(ReadEventsRequest(event_filter, after, wait))
-            if page.has_news(after) or self._clock.now() >= until:
+            if page.has_news or self._clock.now() >= until:
                 return page
             after = page.position
 

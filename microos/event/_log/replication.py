@@ -94,18 +94,24 @@ class ChunkInventory(msgspec.Struct, frozen=True, array_like=True):
 
     last: int
     """The position of the node's newest event."""
-    lacking: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX + 1)]
+    lacking: tuple[int, ...]
     """The start positions of the closed chunks that the node is missing, in ascending order."""
     declined: int
     """The node declines chunks that start at or before this position, for lack of memory."""
     is_stopping: bool
     progress: tuple[int, int]
     """See `kernel.log.progress`."""
+    generation: int = 0
+    """See `EventStateMachine.generation`."""
 
-    def includes(self, first: int, last: int) -> bool:
-        """Return whether the node holds the chunk with these bounds."""
-        index = bisect_left(self.lacking, first)
-        return last <= self.last and self.lacking[index : index + 1] != (first,)
+    def includes(self, closed: ClosedChunk, last: int) -> bool:
+        """Return whether the node holds a chunk's events up to position `last`."""
+        # A node that lags doesn't list the chunks that it has yet to learn of. Those are the new
+        # ones at the end of the log, and those that have replaced others.
+        if last > self.last or closed.generation > self.generation:
+            return False
+        index = bisect_left(self.lacking, closed.first)
+        return self.lacking[index : index + 1] != (closed.first,)
 
 
 class _ReplicaCount(msgspec.Struct):
@@ -501,7 +507,7 @@ class ChunkReplication:
         count = _ReplicaCount()
         for node_id, advert in staying.items():
             inventory = self._recipients.get(node_id)
-            if inventory is not None and inventory.includes(closed.first, last):
+            if inventory is not None and inventory.includes(closed, last):
                 count.holders += 1
             elif inventory is None or closed.first > inventory.declined:
                 count.candidates += 1
@@ -560,7 +566,8 @@ class ChunkReplication:
     def _send_inventory(self, body: bytes, sender: NodeId, later: DeferredResponder) -> bytes:
         if body == encode(True):
             self.wake()  # The sender is shutting down, so fetch its chunks while we still can.
-        closed = self._state_machine.closed
+        state = self._state_machine
+        closed = state.closed
         assigned = self._store.assigned()
         lacking = tuple(each.first for each in closed if not self._store.holds(each))
         # The assigned chunks are the newest ones, and all before them are declined.
@@ -568,7 +575,9 @@ class ChunkReplication:
         declined = closed[declined_count - 1].first if declined_count else 0
         progress = self._kernel.log.progress()
         return encode(
-            ChunkInventory(self._state_machine.last, lacking, declined, self._is_stopping, progress)
+            ChunkInventory(
+                state.last, lacking, declined, self._is_stopping, progress, state.generation
+            )
         )
 
     async def _send_chunk(self, call: IncomingCall) -> bytes:
@@ -613,7 +622,7 @@ def _holders(closed: ClosedChunk, inventories: Mapping[NodeId, ChunkInventory]) 
     return [
         node_id
         for node_id, inventory in inventories.items()
-        if inventory.includes(closed.first, closed.last)
+        if inventory.includes(closed, closed.last)
     ]
 
 

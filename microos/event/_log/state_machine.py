@@ -2,7 +2,9 @@
 
     publish ─▶ duplicate ID? ─ yes ▶ position of the original
                   │ no
-                  └▶ open chunk ─ 1 MiB ▶ closed chunk ─ past the age or size limit ▶ removed
+                  └▶ open chunk ─ 1 MiB ▶ closed chunk ─ past the age or size limit ▶ expired
+
+    expired chunk ─ `ThinChunks` ▶ removed, or replaced by the events that a group still needs
 
 The state consists of the open chunk, a descriptor for each closed chunk, and the event IDs seen in
 the last ten minutes. The contents of closed chunks are not part of the state. Each node writes them
@@ -13,15 +15,24 @@ Positions increase monotonically over the life of the cluster. An event's positi
 index of its Raft log entry. Because one entry can contain many events, the actual position is the
 greater of that index and the previous event's position plus one.
 
-Only commands remove chunks, so every node removes the same ones. If nobody publishes, the leader
-sends `ExpireEvents`, which also accounts for downtime (`_kernel/consensus/retention.py`).
+Only commands make chunks expire, so every node agrees on them. If nobody publishes, the leader
+sends `ExpireEvents`, which also accounts for downtime (`_kernel/consensus/retention.py`). An
+expired chunk no longer counts toward the log's size or a topic's quota. We can't read it here, so
+it is the leader that decides what remains of it (`event/_retention/thinning.py`).
+
+Up to format 6, a chunk was removed as it expired. Those entries must replay as they did, so that
+only ends with the first command that has `spares_needed`. All commands that can make a chunk expire
+early carry it, because a publisher may be faster than an upgraded leader's first `ExpireEvents`.
 
 Threads: node only.
 """
 
+from bisect import bisect_left, bisect_right
 from collections import Counter, deque
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
+from itertools import islice, pairwise
 from math import inf
+from operator import attrgetter
 from typing import Annotated
 
 import msgspec
@@ -30,11 +41,20 @@ from microos._base import limits
 from microos._base.encoding.hashing import xxh3
 from microos._base.types import SessionId, pack_position
 from microos._kernel.consensus.retention import ClockReading, ClockTime, RetentionClock
-from microos.errors import ConflictError, LimitError, OverloadedError
+from microos.errors import ConflictError, LimitError, OverloadedError, RemoteProtocolError
 from microos.event._log.chunk import EventChunk, decode_chunk
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
-from microos.event._log.provenance import ClusterIdText, Position, Provenance
-from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
+from microos.event._log.kept import RemovedTopics, Share, share_advice
+from microos.event._log.provenance import (
+    PERIODS_KNOWN,
+    PERIODS_MAX,
+    ClusterIdText,
+    EventPeriod,
+    Position,
+    Provenance,
+)
+from microos.event._record import EventRecord, StoredEvent, decode_record, is_redelivery, key_hash
+from microos.event._topic import is_broker_topic, matches_any
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
 
@@ -54,7 +74,11 @@ CHUNKS_PER_RETENTION = 24
 SECOND = 1_000_000
 """One second of log time, which is counted in microseconds."""
 
+UNTHINNED_MAX = 2 * limits.EVENT_CHUNKS_MAX
+"""How many expired chunks may wait for the leader. After downtime, all expire at once."""
+
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+_last_of = attrgetter("last")
 
 
 class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -65,6 +89,8 @@ class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """A directory of 0.6 may have entries without it, which must replay to the same chunks."""
     wall: ClockTime | None = None
     """The publisher's wall clock, which the logs of 0.6 lack."""
+    spares_needed: bool = False
+    """Always true in new entries. The module's docstring explains those of format 6 and earlier."""
 
 
 class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -74,6 +100,7 @@ class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
     size: _Number | None = None
     quotas: dict[str, _Number] = {}
     """Topics that aren't listed keep their current quota. A value of 0 removes the quota."""
+    spares_needed: bool = False
 
 
 class Retention(msgspec.Struct, frozen=True, array_like=True):
@@ -85,9 +112,12 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
     """
 
     seconds: int = limits.EVENT_RETENTION_SECONDS
-    """Events are removed once they are this many seconds old. Defaults to 24 hours."""
+    """Events expire once they are this many seconds old. Defaults to 24 hours.
+
+    An expired event is removed as soon as no consumer group needs it.
+    """
     size: int = limits.EVENT_RETENTION_BYTES
-    """The oldest events are removed while the log exceeds this many bytes. Defaults to 1 GiB."""
+    """The oldest events expire while the others exceed this many bytes. Defaults to 1 GiB."""
     quotas: dict[str, int] = {}
     """Size limits in bytes for individual topics. A topic at its quota rejects new events."""
 
@@ -112,6 +142,8 @@ class DiscardChunks(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
     firsts: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX)]
     """The position of each chunk's first event."""
+    digests: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX)] = ()
+    """Their digests, which format 6 lacks. A chunk's intact replacement may have the same start."""
 
 
 class ReadPosition(msgspec.Struct, frozen=True, array_like=True):
@@ -133,6 +165,11 @@ class CopyOffset(msgspec.Struct, frozen=True, array_like=True):
     """The offset of each topic or pattern."""
     backlog_end: ReadPosition | None = None
     """How far the log went while a topic had to wait, until that topic has caught up."""
+    periods: Annotated[tuple[EventPeriod, ...], msgspec.Meta(max_length=PERIODS_KNOWN)] = ()
+    periods_of: ClusterIdText = ""
+    """`periods` are the latest that we have seen in the log of the cluster with this ID."""
+    rollbacks: _Number = 0
+    """How often the other cluster has reused positions that we had read."""
 
 
 class CopyEvents(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -142,12 +179,36 @@ class CopyEvents(msgspec.Struct, frozen=True, array_like=True, tag=5):
     old: CopyOffset
     new: CopyOffset
     records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
+    spares_needed: bool = False
 
 
 class ExpireEvents(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """Apply the retention policy although nothing is being published."""
 
     reading: ClockReading
+    spares_needed: bool = False
+
+
+class ThinChunks(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Replace some adjacent expired chunks with one that has the events which must be kept."""
+
+    epoch: int
+    """The epoch in which the leader chose them. A restore may bring back groups that need more."""
+    until: Position
+    """The leader has looked at all chunks up to this position, and left the others as they are."""
+    files: Annotated[tuple[str, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX)] = ()
+    kept: bytes = b""
+    """The file of the new chunk, or empty if nothing remains."""
+    removed: dict[str, Position] = {}
+    """The newest event that is removed from each topic."""
+
+
+class SetShare(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """Record how full a group's share is."""
+
+    group: Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
+    share: Share | None
+    """None if less than half of it is in use."""
 
 
 class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -169,7 +230,8 @@ class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
     retention: Retention
 
 
-Command = PublishEvents | CopyEvents | SetRetention | PausePublishing | DiscardChunks | ExpireEvents
+_PolicyCommand = PublishEvents | CopyEvents | SetRetention | ExpireEvents
+Command = _PolicyCommand | PausePublishing | DiscardChunks | ThinChunks | SetShare
 Result = PublishResult | RetentionResult
 
 
@@ -189,6 +251,8 @@ class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
     latest: int
     topics: dict[str, int]
     """The total size of each topic's events in bytes."""
+    generation: int = 0
+    """The `EventStateMachine.generation` that began with this chunk, if it replaces others."""
 
     @property
     def file(self) -> str:
@@ -196,15 +260,34 @@ class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
         return f"events-{self.first:016x}-{self.digest:016x}"
 
 
+def describe_part(
+    old: Sequence[ClosedChunk], chunk: EventChunk, data: bytes, generation: int
+) -> ClosedChunk:
+    """Describe a chunk that has some of the events of others, and whose file is `data`."""
+    first, last = chunk.bounds
+    earliest = min(each.earliest for each in old)
+    latest = max(each.latest for each in old)
+    topics = chunk.topic_sizes()
+    return ClosedChunk(
+        first, last, old[0].time, chunk.size, xxh3(data), earliest, latest, topics, generation
+    )
+
+
 class EventsAppended(msgspec.Struct, frozen=True):
     """New events were appended to the log."""
 
 
 class ChunkRemoved(msgspec.Struct, frozen=True):
-    """The retention policy or an operator removed a chunk."""
+    """A chunk has been removed or replaced."""
 
     closed: ClosedChunk
     is_too_old: bool = False
+
+
+class ChunkExpired(msgspec.Struct, frozen=True):
+    """The retention policy no longer asks for a chunk."""
+
+    closed: ClosedChunk
     is_early: bool = False
     """Whether the policy would have kept it, but the log has too many chunks."""
 
@@ -242,6 +325,12 @@ class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     clock: RetentionClock | None = None
     appended_at: int = 0
     before_downtime: tuple[int, int] = (0, 0)
+    thinned: int | None = None
+    generation: int = 0
+    shares: dict[str, Share] = {}
+    removed: RemovedTopics = msgspec.field(default_factory=RemovedTopics)
+    periods: tuple[EventPeriod, ...] = ()
+    period_term: tuple[int, int] = (0, 0)
 
 
 class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
@@ -268,7 +357,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """The position of the newest event ever published, or 0 if there hasn't been one."""
         self.retention = state.retention
         self.closed = deque(state.closed)
-        """The retained closed chunks, oldest first."""
+        """The closed chunks, oldest first. Those up to `expired` may have holes."""
+        self._expired_count = bisect_right(state.closed, state.expired, key=_last_of)
         self.open = decode_chunk(state.open) if state.open else EventChunk()
         self._started_at = state.began
         """When the open chunk's first event was appended, in microseconds on `clock`."""
@@ -282,17 +372,29 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """The open chunk's lowest and highest event timestamps, in microseconds of Unix time."""
         self._topics = dict(state.topics)
         """The total size in bytes of each topic's events in the open chunk."""
-        self._size = sum(closed.size for closed in self.closed)
-        """The total size of the closed chunks in bytes."""
+        self._size = sum(closed.size for closed in state.closed[self._expired_count :])
+        """The total size in bytes of the closed chunks that haven't expired."""
         self._closed_topics: Counter[str] = Counter()
         """The same, broken down by topic."""
-        for closed in self.closed:
+        for closed in state.closed[self._expired_count :]:
             self._closed_topics.update(closed.topics)
         self._ids = IdWindow(state.ids)
         self.is_paused = state.is_paused
         """Whether new events are rejected because most voters' disks are nearly full."""
         self.expired = state.expired
-        """The position of the newest event that has been removed."""
+        """The position of the newest event that has expired, whether or not it is kept."""
+        self.thinned = state.thinned
+        """How far the leader has looked at the expired chunks, or None under format 6's rule."""
+        self.generation = state.generation
+        """Counts the chunks that have replaced others."""
+        self.shares = dict(state.shares)
+        """The shares that are at least half full, by group."""
+        self._full_shares = {name: each for name, each in self.shares.items() if each.is_full}
+        self._removed = state.removed
+        self.periods = state.periods
+        """The latest periods, oldest first. The events of format 6 and earlier belong to none."""
+        self._period_term = state.period_term
+        """The epoch and the term of the last one."""
         self._copy_offsets = dict(state.copy_offsets)
         """By peering. They outlive it, so that adding it again copies no event twice."""
         self.provenance = state.provenance
@@ -314,6 +416,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self.clock.advance(stamp)
             if knew_downtime and not self.clock.knows_downtime:
                 self._before_downtime = (self.last, self._appended_at)
+        if self.thinned is None and isinstance(command, _PolicyCommand) and command.spares_needed:
+            self._start_sparing()
         try:
             match command:
                 case PublishEvents():
@@ -326,14 +430,25 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 case ExpireEvents(reading):
                     self._expire(reading, stamp)
                     events.append(RetentionApplied())
-                case DiscardChunks(firsts):
-                    events.extend(map(ChunkRemoved, self.discard(set(firsts))))
+                case ThinChunks():
+                    self._thin(command, stamp, events)
+                case SetShare():
+                    self._set_share(command)
+                case DiscardChunks(firsts, digests):
+                    chosen = set(firsts)
+                    if digests:
+                        known = set(digests)
+                        chosen &= {each.first for each in self.closed if each.digest in known}
+                    events.extend(map(ChunkRemoved, self.discard(chosen)))
                 case PausePublishing(is_paused) if is_paused != self.is_paused:
                     events.append(PublishingPaused() if is_paused else PublishingResumed())
                     self.is_paused = is_paused
             return RetentionResult(self.retention)
         finally:
-            self._remove_old(stamp, events)  # Retention applies even to a rejected command.
+            self._expire_chunks(stamp, events)  # Retention applies even to a rejected command.
+
+    def _start_sparing(self) -> None:
+        self.thinned = self._removed.others = self.expired
 
     def ensure_clock(self, stamp: CommandStamp) -> RetentionClock:
         """Return the clock, after letting it take over from log time at `stamp` if need be."""
@@ -448,7 +563,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             )
 
     def _require_space(self, new: list[tuple[EventRecord, int]]) -> None:
-        """Reject events, given with their sizes, if the disks or a topic's quota lack the space."""
+        """Reject events, given with their sizes, if the disks, a share or a quota lack the space."""
         if new and self.is_paused:
             raise LimitError(
                 "cannot store new events: the disk is nearly full on a majority of the voters, and "
@@ -457,14 +572,19 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 "`microos event retention --size`",
                 reason="quota",
             )
+        if self._full_shares or self._expired_count > UNTHINNED_MAX:
+            # Dead letters and their retries are how a group finishes events, so they always pass.
+            new_work = [event.topic for event, _ in new if not is_redelivery(event)]
+            for topic in filter(is_broker_topic, dict.fromkeys(new_work)):
+                self._require_room_to_keep(topic)
         added: dict[str, int] = {}
         for event, size in new:
             if event.topic in self.retention.quotas:
                 added[event.topic] = added.get(event.topic, 0) + size
         for topic, size in added.items():
-            if size > self.room(topic):
+            if size > self._quota_left(topic):
                 quota = self.retention.quotas[topic]
-                used = quota - self.room(topic)
+                used = quota - self._quota_left(topic)
                 raise LimitError(
                     f"topic {topic!r} would exceed its quota of {quota} bytes ({used} in use); "
                     "increase the quota with `microos event retention` or wait for old events to "
@@ -472,8 +592,33 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                     reason="quota",
                 )
 
+    def _require_room_to_keep(self, topic: str) -> None:
+        if group := self.full_group(topic):
+            raise LimitError(
+                f"cannot publish to {topic!r}: consumer group {group!r} has filled its share of "
+                f"{self._full_shares[group].size} bytes with unhandled events and dead letters "
+                f"that it keeps beyond the retention policy; {share_advice(group)}",
+                reason="quota",
+            )
+        thinned_count = bisect_right(self.closed, self.thinned or 0, key=_last_of)
+        if self._expired_count - thinned_count > UNTHINNED_MAX:
+            raise OverloadedError(
+                "events are published faster than the leader can remove the expired ones, so "
+                "nothing was stored; retry later, or move the events to Kafka"
+            )
+
+    def full_group(self, topic: str) -> str:
+        """Return a group whose full share stops a topic, or an empty string."""
+        if not is_broker_topic(topic):  # Platform events and dead letters are never refused.
+            return ""
+        full = self._full_shares.items()
+        return min((name for name, each in full if matches_any(each.patterns, topic)), default="")
+
     def room(self, topic: str) -> float:
-        """Return the bytes that are left of a topic's quota, which is infinite by default."""
+        """Return the bytes that a topic can still take, which is infinite by default."""
+        return 0 if self._full_shares and self.full_group(topic) else self._quota_left(topic)
+
+    def _quota_left(self, topic: str) -> float:
         used = self._topics.get(topic, 0) + self._closed_topics[topic]
         return self.retention.quotas.get(topic, inf) - used
 
@@ -484,6 +629,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         position = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
         self.last = position
         stored = StoredEvent(position, key_hash(event.key, position), data)
+        if (stamp.epoch, stamp.term) != self._period_term and self.thinned is not None:
+            self._period_term = stamp.epoch, stamp.term
+            period = EventPeriod(position, xxh3(data, stamp.time) >> 1)
+            self.periods = (*self.periods, period)[-PERIODS_MAX:]
 
         chunk = self.open
         if len(chunk):
@@ -515,15 +664,15 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         return stamp.time - age if self.clock is None else self.clock.cutoff(age / SECOND) * SECOND
 
     def next_removal(self) -> float:
-        """Return the time on `clock` at which a chunk is due to be closed or removed."""
+        """Return the time on `clock` at which a chunk is due to be closed or to expire."""
         if self.clock is None:
             return 0.0 if self.closed or len(self.open) else inf
         due = inf
         if len(self.open):
             age_max = self.retention.seconds / CHUNKS_PER_RETENTION
             due = self.clock.when_aged(self._started_at / SECOND, age_max)
-        if self.closed:
-            oldest = self.closed[0].time / SECOND
+        if self._expired_count < len(self.closed):
+            oldest = self.closed[self._expired_count].time / SECOND
             due = min(due, self.clock.when_aged(oldest, self.retention.seconds))
         return due
 
@@ -548,17 +697,101 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self.open = EventChunk()
         self._topics = {}  # The descriptor now owns the old dictionary.
 
-    def _remove_old(self, stamp: CommandStamp, events: list[object]) -> None:
+    def _expire_chunks(self, stamp: CommandStamp, events: list[object]) -> None:
         oldest = self._cutoff(stamp, self.retention.seconds * SECOND)
-        while self.closed:
-            is_too_old = self.closed[0].time < oldest
+        while retained := len(self.closed) - self._expired_count:
+            closed = self.closed[self._expired_count]
+            is_too_old = closed.time < oldest
             is_due = is_too_old or self._size + self.open.size > self.retention.size
-            if not is_due and len(self.closed) <= limits.EVENT_CHUNKS_MAX:
+            if not is_due and retained <= limits.EVENT_CHUNKS_MAX:
                 break
-            closed = self.closed.popleft()
             self.expired = closed.last
             self._deduct(closed)
-            events.append(ChunkRemoved(closed, is_too_old, is_early=not is_due))
+            events.append(ChunkExpired(closed, is_early=not is_due))
+            if self.thinned is None:
+                events.append(ChunkRemoved(self.closed.popleft(), is_too_old))
+            else:
+                self._expired_count += 1
+
+    def expired_chunks(self) -> list[ClosedChunk]:
+        """Return the chunks that have expired but are still there, oldest first."""
+        return list(islice(self.closed, self._expired_count))
+
+    def has(self, closed: ClosedChunk) -> bool:
+        """Return whether a chunk is part of the log, rather than removed or replaced."""
+        index = bisect_left(self.closed, closed.last, key=_last_of)
+        return index < len(self.closed) and self.closed[index].digest == closed.digest
+
+    def missed(self, patterns: tuple[str, ...], after: int) -> int:
+        """Return the position of the newest removed event after another, or 0 if there is none."""
+        if self.thinned is None:
+            return self.expired if self.expired > after else 0
+        return self._removed.newest(patterns, after)
+
+    def _thin(self, command: ThinChunks, stamp: CommandStamp, events: list[object]) -> None:
+        """Replace chunks, unless another leader or a restore has got there first."""
+        expired = self.expired_chunks()
+        files = [closed.file for closed in expired]
+        start = files.index(command.files[0]) if command.files and command.files[0] in files else 0
+        end = start + len(command.files)
+        is_current = command.epoch == stamp.epoch and tuple(files[start:end]) == command.files
+        if self.thinned is None or not is_current:
+            raise ConflictError("these chunks have changed since they were read", reason="version")
+        old = expired[start:end]
+        new = [self._replacement(old, decode_chunk(command.kept))] if command.kept else []
+
+        self.closed = deque([*expired[:start], *new, *islice(self.closed, end, None)])
+        self._expired_count += len(new) - len(old)
+        self.thinned = max(self.thinned, min(command.until, self.expired))
+        self._removed.add(command.removed, self._now(stamp) / SECOND)
+
+        oldest = self._cutoff(stamp, self.retention.seconds * SECOND)
+        events += [ChunkRemoved(each, each.time < oldest) for each in old if not self.has(each)]
+        events.append(RetentionApplied())
+
+    def _replacement(self, old: Sequence[ClosedChunk], chunk: EventChunk) -> ClosedChunk:
+        """Store a chunk that has some of the events of others, and return its descriptor."""
+        positions = [stored.position for stored in chunk]
+        is_ordered = all(first < second for first, second in pairwise(positions))
+        if not (old and positions and is_ordered):
+            raise RemoteProtocolError("expected the ordered events of some chunks")
+        if positions[0] < old[0].first or positions[-1] > old[-1].last:
+            raise RemoteProtocolError("expected events from within the chunks that they replace")
+        self.generation += 1
+        data = chunk.encode()
+        closed = describe_part(old, chunk, data, self.generation)
+        if self.keeps_files:
+            self._unsaved[closed.file] = data
+        self.cache(closed, chunk)
+        return closed
+
+    def _set_share(self, command: SetShare) -> None:
+        shares = self.shares
+        shares.pop(command.group, None)
+        if command.share is not None and len(shares) < limits.EVENT_GROUPS_MAX:
+            shares[command.group] = command.share
+        self._full_shares = {name: each for name, each in shares.items() if each.is_full}
+
+    def thin_copy(
+        self, closed: Sequence[ClosedChunk], open: EventChunk, removed: Mapping[str, int]
+    ) -> None:
+        """Leave only some events in a copy of this state machine, which is meant for a backup.
+
+        Args:
+            closed: What remains of the closed chunks. They expire when their originals would have.
+            open: What remains of the open chunk.
+            removed: The newest event that was removed from each topic.
+        """
+        if self.thinned is None:
+            self._start_sparing()
+        self._removed.add(removed, 0.0 if self.clock is None else self.clock.time)
+        state = msgspec.structs.replace(
+            self.dump(),
+            closed=tuple(closed),
+            open=open.encode() if len(open) else b"",
+            topics=open.topic_sizes(),
+        )
+        self.load(state)
 
     def discard(self, firsts: Container[int]) -> list[ClosedChunk]:
         """Remove and return the closed chunks that start at these positions. Cost: O(chunks)."""
@@ -566,13 +799,16 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self.closed = deque(closed for closed in self.closed if closed.first not in firsts)
         for closed in removed:
             self.forgotten = max(self.forgotten, closed.last)
-            self._deduct(closed)
+            if closed.last > self.expired:
+                self._deduct(closed)
+            else:
+                self._expired_count -= 1
             if self.keeps_files:
                 self.discarded.add(closed.file)
         return removed
 
     def _deduct(self, closed: ClosedChunk) -> None:
-        """Take a chunk that has been removed out of the log's size and of its topics' sizes."""
+        """Take a chunk out of the log's size and of its topics' sizes."""
         self._size -= closed.size
         for topic, size in closed.topics.items():
             self._closed_topics[topic] -= size
@@ -645,6 +881,12 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self.clock,
             self._appended_at,
             self._before_downtime,
+            self.thinned,
+            self.generation,
+            self.shares,
+            self._removed,
+            self.periods,
+            self._period_term,
         )
 
     def check(self) -> None:
@@ -654,8 +896,11 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             assert last < closed.first <= closed.last
             last = closed.last
         if len(self.open):
-            assert last < self.open.bounds[0] <= self.open.bounds[1] == self.last
-        assert self._size == sum(closed.size for closed in self.closed)
+            assert last < self.open.bounds[0] <= self.open.bounds[1] <= self.last
+        retained = [closed for closed in self.closed if closed.last > self.expired]
+        assert len(retained) == len(self.closed) - self._expired_count
+        assert self._expired_count == 0 if self.thinned is None else self.thinned <= self.expired
+        assert self._size == sum(closed.size for closed in retained)
         assert self._size == self._closed_topics.total()
         assert self.open.size == sum(self._topics.values())
         assert self._recent_size == sum(chunk.size for chunk in self.recent.values())

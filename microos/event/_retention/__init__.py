@@ -1,0 +1,1 @@
+"""Keeps the expired events that consumer groups still need, within their shares."""
