@@ -433,10 +433,11 @@ async def two_operators(world: World) -> None:
     async def restore_twice(backup: bytes) -> None:
         await asyncio.sleep(4.0)
         await eu.ready()
-        first, *others = eu.random.sample(eu.members, len(eu.members))
-        machines = (first, others[0] if others else first)
+        # The leader's own restore would have a head start, so the closest race is among followers.
+        roles = {each: each.node.statistics().role for each in eu.members if each.node}
+        machines = [each for each in roles if roles[each] != "leader"] or [*eu.members] * 2
         with _slow_disks(eu):
-            successes = await asyncio.gather(*[restore_on(each, backup) for each in machines])
+            successes = await asyncio.gather(*[restore_on(each, backup) for each in machines[:2]])
         if not any(successes):
             await eu.operate(lambda node: _restore(eu, node, backup))
 
