@@ -13,10 +13,10 @@ from microos._base.process.platform import sync_file
 from microos._cli.derived import custom
 from microos._cli.signals import signal_handlers
 from microos._cli.target import CommandTarget, click
-from microos.errors import StorageError
+from microos.errors import IncompleteBackupError, StorageError
 
 RESTORE_TIMEOUT = 30.0
-"""The minimum timeout for `microos restore` in seconds, allowing for the node to become ready."""
+"""The minimum timeout for `microos restore` in seconds, allowing for the upload."""
 
 
 @custom("backup")
@@ -30,6 +30,7 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
             param_hint="'FILE'",
         )
     omissions: list[str] = []
+    lacks: list[str] = []
     try:
         # SIGTERM must raise, or it would leave a partial file behind.
         with signal_handlers({SIGTERM: _exit_on_signal}), _replacing(file) as output:
@@ -38,12 +39,18 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
                     if isinstance(piece, bytes):
                         output.write(piece)
                     else:
-                        omissions = piece["omissions"]
+                        omissions, lacks = piece["omissions"], piece["lacks"]
             size = output.tell()
     except OSError as error:
         raise StorageError(f"cannot write {file}: {error.strerror}") from error
     lines = [f"{file}: {size} bytes", *(f"not included: {each}" for each in omissions)]
-    target.show({"file": str(file), "bytes": size, "omissions": omissions}, "\n".join(lines))
+    result = {"file": str(file), "bytes": size, "omissions": omissions, "lacks": lacks}
+    target.show(result, "\n".join(lines))
+    if lacks:
+        raise IncompleteBackupError(
+            f"the backup is incomplete, because it lacks {', and '.join(lacks)}; everything else "
+            f"was saved in {file}, which can be restored"
+        )
 
 
 def _exit_on_signal(number: int, frame: object) -> None:

@@ -19,7 +19,6 @@ below it.
 | `destination.py` | Decides which cluster a process joins, and in which role. |
 | `isolation.py` | Keeps a test's nodes out of the cluster of a running application. |
 | `supervision.py` | Reacts when a node inside a web server fails, leaves or stops. |
-| `member_backups.py` | Lets a directory's clients take and restore backups. |
 | `workers/` | How a directory's processes find each other, and how long companions live. |
 | `servers/` | Detects the server, and has one module each for gunicorn, uvicorn and uWSGI. |
 | `collector.py` | Spares the garbage collector the search through our modules. |

@@ -33,7 +33,6 @@ from microos._base.telemetry.metric_registry import MetricFamily, process_regist
 from microos._base.telemetry.span_recorder import recorders
 from microos._base.timing.clock import SystemClock, next_second
 from microos._base.types import DEFAULT_NODE, Address, is_loopback
-from microos._hosting.member_backups import MemberBackups
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.supervision import hurry_tasks_if_site_stops, keep_the_site_up
 from microos._kernel.execution import current_node as current
@@ -357,10 +356,6 @@ def _attach_to_process(node: Node, plan: NodePlan) -> None:
     features_of(node).kernel.members.health.set_process(plan.process)
     features_of(node).task_store.is_stray = plan.is_stray
     features_of(node).application_finder.is_application = plan.is_application
-    settings = plan.settings
-    if plan.is_directory_client and settings.data_dir is not None:
-        backups = MemberBackups(settings.data_dir.resolve(), settings.cluster)
-        features_of(node).kernel.member_backups = backups
     is_first_node_of_process = not current.nodes
     if is_first_node_of_process:
         _identify_process(node, plan.services)

@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
 
 import msgspec
 import trio
@@ -84,8 +83,6 @@ class Kernel:
 
         self.http_address = ""
         """The HOST:PORT that `--http` listens on, which several workers may share."""
-        self.member_backups: Any = None
-        """The `MemberBackups` of a client in a data directory, from whoever opens the node."""
 
         # The basics, which nearly every other part uses.
         self.tasks = NodeTasks(self.runtime)
@@ -173,7 +170,7 @@ class Kernel:
             state_machines=self.state_machines,
         )
         self.wall_clocks = VoterWallClocks(parts, self.log)
-        self.epochs = EpochMonitor(parts, self.log, self.finder, self.readiness)
+        self.epochs = EpochMonitor(parts, self.log, self.finder)
         if local.never_holds_log:
             self._role = RaftRole(parts, current, self.log, self.readiness)
         else:

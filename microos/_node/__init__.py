@@ -10,6 +10,7 @@ It knows neither its operators (`_admin/`) nor the process that it lives in (`_h
 | `internals.py` | The way from a `Node` to those features, for the layers above. |
 | `calls.py` | Starts the calls that an application makes. |
 | `node_service.py` | The built-in `microos` service. |
-| `backup.py` | Backing up and restoring a cluster's data. |
+| `backup.py`, `restore.py` | Backing up and restoring a cluster's data. |
+| `backup_file.py` | The format of a backup. |
 | `mailboxes.py` | The queues and groups behind the Channels layer. |
 """

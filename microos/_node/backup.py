@@ -1,286 +1,276 @@
-"""Backs up a cluster's data to a single file, and restores it.
+"""Backs up a cluster's durable data to a single file.
 
-    backup    state machines at one log index ─▶ chunks ─▶ snapshot file ─▶ encryption
-    restore   file ─▶ the next epoch of a running cluster
+    state machines at one log index ─▶ the events that they need ─▶ file (`backup_file.py`)
 
 A backup contains the config with its history and audit trail, accounts, policy rules, durable
-buckets, tasks, registrations and peerings, and optionally the durable events and consumer offsets.
-Sessions, locks and the ring belong to running processes, so they aren't backed up and are
-unaffected by a restore. A restore starts an epoch higher than the one recorded in the backup, so
-that new fencing tokens are greater than any issued by the original cluster.
+buckets, tasks, registrations and peerings, the consumer groups, and the events that some group
+still needs. These only make sense together: a bucket that goes back in time without the offsets of
+the handlers that fill it would never get their events again. Sessions, locks and the ring belong to
+running processes, so they aren't backed up.
 
-The file uses the checksummed snapshot format (`_kernel/storage/snapshot.py`). Its first chunk is a
-`BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
-
-Whoever writes a backup chooses the accounts of the cluster that restores it, so a cluster with a
-secret only accepts a file that one of its secrets authenticates, unless the operator overrides that
-check.
+Only a node with the Raft log has all of that, so any other node asks one for the file. If some part
+can't be included, the file has the rest and says what it lacks, and the caller gets an error.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
-from typing import Annotated
+from math import inf
+from typing import TYPE_CHECKING
 
 import msgspec
+import trio
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
-from microos._base.security.keyring import DecryptionError, Keyring
 from microos._base.telemetry.log_record import log_event
-from microos._kernel.kernel import Kernel
-from microos._kernel.storage.files import FORMAT, require_readable_format, without_advice
-from microos._kernel.storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
-from microos._peering import state_machine as peerings
-from microos.auth import _state_machine as accounts
-from microos.auth._rejections import RejectionAuditor
-from microos.config import _state_machine as config
-from microos.discovery import _state_machine as registrations
+from microos._base.types import NodeId, Term
+from microos._kernel.calls.incoming import IncomingCall
+from microos._kernel.calls.outgoing import CallerStreams
+from microos._kernel.calls.streams import ItemReceiver
+from microos._kernel.consensus.ask_member.failover import BEST_EFFORT_MEMBERS, MemberAsker
+from microos._kernel.consensus.feed.protocol import BACKUP
+from microos._kernel.storage.files import FORMAT, without_advice
+from microos._node.backup_file import (
+    BUCKET_STATE_MACHINES,
+    ON_EVERY_NODE,
+    BackupFile,
+    BackupHeader,
+    describe_missing,
+    encode_backup,
+)
 from microos.errors import (
+    IncompleteBackupError,
     LimitError,
+    MicroosError,
+    NoQuorumError,
     RejectedError,
-    RemoteProtocolError,
-    StorageError,
     UnavailableError,
 )
-from microos.event._groups import state_machine as group_state_machine
-from microos.event._log import state_machine as event_state_machine
+from microos.event._backup import copy_events
+from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.local import EventLog
-from microos.kv._durable import state_machine as durable_state_machine
+from microos.event._log.state_machine import EventStateMachine
+from microos.kv._durable.state_machine import DurableStateMachine
 from microos.raft.composite import CompositeStateMachine
-from microos.raft.entry import CommandStamp, SnapshotMark
-from microos.task._audit import TaskAuditStateMachine
+from microos.raft.entry import SnapshotMark
 from microos.task._state_machine import TaskStateMachine
 
-STATE_MACHINES = (
-    config.NUMBER,
-    accounts.NUMBER,
-    registrations.NUMBER,
-    peerings.NUMBER,
-    TaskAuditStateMachine.number,
-)
-BUCKET_STATE_MACHINES = (
-    durable_state_machine.KEYS_STATE_MACHINE,
-    durable_state_machine.NAMES_STATE_MACHINE,
-)
-EVENT_STATE_MACHINES = (event_state_machine.NUMBER, group_state_machine.NUMBER)
+if TYPE_CHECKING:
+    from microos._node.features import Features
 
-_CONTEXT = ("backup",)
-
-_OVERRIDE = (
-    "if you are certain that nobody has replaced the file, pass --allow-unauthenticated "
-    "(allow_unauthenticated=True)"
-)
-_PROBLEMS = {
-    "plain": f"the file is not encrypted, so anyone could have written it; {_OVERRIDE}",
-    "forged": "the file is corrupt, has been tampered with, or belongs to a cluster with another "
-    "label; use a different backup, or start the nodes with the original label",
-    "unknown_key": "the file is corrupt or was encrypted with a different secret; start the nodes "
-    "with the secret and label that the cluster had when the backup was taken",
-    "encrypted": "the file is encrypted or corrupt; start the nodes with the secret and cluster "
-    "label that were used to create the backup",
-}
-"""Explains each reason for which a backup can fail authentication."""
+Backup = tuple[bytes, tuple[str, ...]]
+"""The contents of a backup file, and a description of each kind of data that it lacks."""
 
 
-class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The first chunk of a backup."""
+class BackupRequest(msgspec.Struct, frozen=True, array_like=True):
+    """The arguments of `Node.backup`."""
 
-    epoch: Annotated[int, msgspec.Meta(ge=1, lt=(1 << 25) - 1)]
-    """The cluster epoch in which the backup was taken."""
-    state: Annotated[int, msgspec.Meta(ge=0)]
-    """The number of state machine chunks. The remaining chunks are event files."""
-    format: int = 0
-    """The format version, which backups share with data directories. It is 0 if unknown."""
-    cluster_id: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
-    """The ID of the cluster that was backed up, in hexadecimal. 0.6 didn't record it."""
+    all_events: bool
+    stale: bool
+    timeout: float
 
 
-class EventFile(msgspec.Struct, frozen=True, array_like=True):
-    """A closed chunk of the event log that the backed-up state refers to."""
-
-    name: str
-    data: bytes
+_decode_request: Decoder[BackupRequest] = Decoder(BackupRequest)
+_decode_lacks: Decoder[tuple[str, ...]] = Decoder(tuple[str, ...])
 
 
-_decode_header: Decoder[BackupHeader] = Decoder(BackupHeader)
-_decode_file: Decoder[EventFile] = Decoder(EventFile)
-
-
-async def backup(
-    kernel: Kernel,
-    events: EventLog | None,
-    buckets: durable_state_machine.DurableNames,
-    *,
-    stale: bool,
-    timeout: float,
-) -> bytes:
-    """Return the contents of a backup file. See `Node.backup`.
-
-    Args:
-        events: The event log to include, or None to leave events out.
-        buckets: The names of the durable buckets.
-    """
-    # Choose the state machines to copy. Durable keys and tasks only exist on nodes that hold the
-    # Raft log, which an observer doesn't.
-    has_log = kernel.log.is_local
-    state_machines = list(STATE_MACHINES)
-    if events is not None:
-        state_machines += EVENT_STATE_MACHINES
-    if has_log:
-        state_machines += (*BUCKET_STATE_MACHINES, TaskStateMachine.number)
-    epoch, position, state_chunks = await kernel.epochs.copy_state(
-        state_machines, stale=stale, timeout=timeout
-    )
-    if not has_log:
-        state_chunks += _observer_buckets(kernel, epoch, buckets, stale=stale)
-        # An observer can't tell whether there are tasks. A restore leaves them as they are.
-        log_event(kernel.telemetry.emit, "warning", "node.backup_lacks_tasks")
-
-    header = BackupHeader(epoch, len(state_chunks), FORMAT, kernel.local.cluster_id.hex())
-    chunks = [encode(header), *state_chunks]
-    if events is not None:
-        room = limits.SNAPSHOT_MAX - sum(map(len, chunks))
-        chunks += await _event_files(events, room=room)
-    return await _encode_backup(kernel, position, chunks)
-
-
-async def _encode_backup(kernel: Kernel, position: SnapshotMark, chunks: list[bytes]) -> bytes:
-    """Return the chunks as a snapshot file, which is encrypted if the cluster has a secret."""
-    # Encoding and encrypting a large backup would block the event loop.
-    data: bytes = await kernel.runtime.work(partial(encode_snapshot, position, chunks))
-    if kernel.keyring is None:
-        return data
-    nonce = kernel.runtime.entropy(12)
-    encrypt = partial(kernel.keyring.encrypt_value, data, nonce, _CONTEXT)
-    encrypted: bytes = await kernel.runtime.work(encrypt)
-    return encrypted
-
-
-def _observer_buckets(
-    kernel: Kernel, epoch: int, buckets: durable_state_machine.DurableNames, *, stale: bool
-) -> list[bytes]:
-    """Return the chunks for the durable buckets on an observer, which only knows their names."""
-    if not buckets.names:
-        # Record that there are none, or a restore would keep those of the restoring cluster.
-        empty = CompositeStateMachine(epoch, (durable_state_machine.DurableStateMachine(), buckets))
-        return empty.snapshot_only(BUCKET_STATE_MACHINES)
-    if not stale:
-        raise UnavailableError(
-            f"node {kernel.name!r} is an observer and doesn't store durable buckets; back up a "
-            "voter instead (`microos status` lists them)"
-        )
-    # An incomplete backup is the last resort if every Raft log replica has been lost.
-    missing = tuple(sorted(buckets.names))
-    log_event(kernel.telemetry.emit, "warning", "node.backup_incomplete", missing_buckets=missing)
-    return []
-
-
-async def _event_files(events: EventLog, room: int) -> list[bytes]:
-    """Return the encoded `EventFile`s, or raise `LimitError` if they exceed `room` bytes."""
-    files = []
-    for closed in list(events.state_machine.closed):  # The list can change while we are loading.
-        chunk = await events.load(closed)
-        if chunk is None:
-            events.raise_unless_evicted(closed)
-        else:
-            file = encode(EventFile(closed.file, chunk.encode()))
-            files.append(file)
-            room -= len(file)
-        if room < 0:
-            raise LimitError(
-                "the event data exceeds the backup size limit of "
-                f"{limits.SNAPSHOT_MAX // limits.MIB} MiB; exclude events from the backup, or "
-                "reduce their retention with `microos event retention`"
-            )
-    return files
-
-
-async def restore(
-    kernel: Kernel,
-    events: EventLog,
-    imports: peerings.PeeringStateMachine,
-    rejections: RejectionAuditor,
-    data: bytes,
-    *,
-    allow_unauthenticated: bool,
-    timeout: float,
-) -> None:
-    """Replace the cluster's data with that of a backup, in a new epoch. See `Node.restore`."""
-    try:
-        decode = partial(_decode_backup, kernel.keyring, data, allow_unauthenticated)
-        position, header, chunks = await kernel.runtime.work(decode)
-
-        # The state machines' chunks come first, and the rest are event files.
-        state_chunks = chunks[: header.state]
-        files = [_decode_file(chunk) for chunk in chunks[header.state :]]
-        data_by_name = {file.name: file.data for file in files}
-
-        # Note which peerings this cluster has, before the backup's take their place.
-        running = dict(imports.peerings)
-
-        def on_replaced(numbers: set[int], epoch: int) -> None:
-            imports.pause_all_except(running)
-            if event_state_machine.NUMBER in numbers:
-                log = events.state_machine
-                log.receive(data_by_name)
-                # The events in a backup of 0.6 age by log time, which is about to jump to ours.
-                log.ensure_clock(
-                    CommandStamp(header.epoch, position.index, position.term, position.time)
-                )
-                source = header.cluster_id or _guess_cluster_id(kernel, position)
-                log.provenance = log.provenance.after_restore(source, header.epoch, log.last, epoch)
-
-        await kernel.epochs.replace_state(
-            state_chunks,
-            after=header.epoch,
-            time=position.time,
-            on_replaced=on_replaced,
-            timeout=timeout,
-        )
-    except (StorageError, RemoteProtocolError) as error:
-        problem = _describe_problem(error)
-        rejections.record("reject backup", "restore", without_advice(problem))
-        raise RejectedError(
-            f"the backup cannot be restored; nothing was changed: {problem}",
-            reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",
-        ) from error
-
-
-def _guess_cluster_id(kernel: Kernel, position: SnapshotMark) -> str:
-    """Return our own ID if a backup of 0.6 lists one of our members, and otherwise nothing."""
-    is_ours = set(position.configuration.members()) & set(kernel.log.configuration.members())
-    return kernel.local.cluster_id.hex() if is_ours else ""
-
-
-def _describe_problem(error: StorageError | RemoteProtocolError) -> str:
-    """Return why a backup can't be restored, followed by a semicolon and any remedy."""
-    if error.reason == "damaged":
-        # The snapshot decoder's own advice is meant for a member's snapshots.
-        return "the file is corrupt; use a different backup"
-    return str(error)
-
-
-def _decode_backup(
-    keyring: Keyring | None, data: bytes, allow_unauthenticated: bool
-) -> tuple[SnapshotMark, BackupHeader, tuple[bytes, ...]]:
-    """Authenticate and decode a backup into its log position, header and remaining chunks."""
-    if data.startswith(MAGIC):
-        if keyring is not None and not allow_unauthenticated:
-            raise DecryptionError(_PROBLEMS["plain"])
-    elif keyring is None:
-        raise DecryptionError(_PROBLEMS["encrypted"])
+async def backup(features: Features, request: BackupRequest) -> bytes:
+    """Return the contents of a backup file. See `Node.backup`."""
+    kernel = features.kernel
+    if kernel.log.is_local:
+        data, lacks = await _from_own_log(features, request)
     else:
         try:
-            data = keyring.decrypt_value(data, _CONTEXT)
-        except DecryptionError as error:
-            raise DecryptionError(_PROBLEMS[error.reason]) from error
-    mark, (first, *chunks) = decode_snapshot(data, "the backup")
-    header = _decode_header(first)
-    require_readable_format(
-        header.format,
-        "the file",
-        remedy="restore it with the release that created it, upgrade that cluster one minor "
-        "version at a time, and take a new backup",
+            data, lacks = await _from_member(features, request)
+        except NoQuorumError:
+            if not request.stale:
+                raise
+            # This is the last resort if every replica of the Raft log has been lost.
+            data, lacks = await _without_log(features)
+    if not lacks:
+        return data
+
+    log_event(kernel.telemetry.emit, "warning", "node.backup_incomplete", lacks=lacks)
+    raise _incomplete_error(data, lacks)
+
+
+def _incomplete_error(data: bytes, lacks: tuple[str, ...]) -> IncompleteBackupError:
+    error = IncompleteBackupError(
+        f"the backup is incomplete, because it lacks {', and '.join(lacks)}; everything else is in "
+        "this exception's `data`, which can be restored"
     )
-    return mark, header, tuple(chunks)
+    error.data = data
+    error.lacks = lacks
+    return error
+
+
+# On a node that holds the Raft log.
+
+
+async def _from_own_log(features: Features, request: BackupRequest) -> Backup:
+    kernel = features.kernel
+    deadline = kernel.runtime.clock.now() + request.timeout
+    group = await kernel.log.wait_member(deadline)
+    if not request.stale:
+        await kernel.log.member_barrier(deadline)
+    state = group.state_machines
+    mark = _mark(features, state)
+    epoch = state.epoch
+
+    log = features.event_parts.log
+    assert log is not None
+    with log.pin():
+        # There must be no `await` until all state machines have been copied.
+        chunks = state.snapshot_only(
+            (*ON_EVERY_NODE, *BUCKET_STATE_MACHINES, TaskStateMachine.number)
+        )
+        group_chunks = state.snapshot_only([GroupStateMachine.number])
+        event_chunks = state.snapshot_only([EventStateMachine.number])
+        chunks += group_chunks
+
+        room = limits.SNAPSHOT_MAX - sum(map(len, (*chunks, *event_chunks)))
+        copy = partial(_copy_events, log, [*event_chunks, *group_chunks], room)
+        files: dict[str, bytes] = {}
+        lacks: tuple[str, ...] = ()
+        # If the events that were asked for can't be had, settle for fewer rather than for none.
+        for everything in (True, False) if request.all_events else (False,):
+            try:
+                event_chunks, files = await copy(everything=everything)
+            except (LimitError, UnavailableError) as error:
+                what = "events that no group needs" if everything else "events and dead letters"
+                lacks = (f"the {what} ({without_advice(error)})",)
+            else:
+                chunks += event_chunks
+                break
+    return await _encode(features, epoch, mark, chunks, files, lacks)
+
+
+async def _copy_events(
+    log: EventLog, chunks: Sequence[bytes], room: int, *, everything: bool
+) -> tuple[list[bytes], dict[str, bytes]]:
+    """Return the state of the event log, and the files that it refers to.
+
+    Args:
+        chunks: A snapshot of the event log and the groups.
+        room: The bytes that the files may take.
+        everything: Whether to include the events that no group needs.
+    """
+    events, groups = EventStateMachine(), GroupStateMachine()
+    state = CompositeStateMachine(1, (events, groups))
+    state.replace(chunks)
+    files = await copy_events(log, events, groups, everything=everything, room=room)
+    return state.snapshot_only([events.number]), files
+
+
+async def serve_backup(features: Features, call: IncomingCall) -> bytes:
+    """Take a backup for a node that doesn't hold the Raft log."""
+    if call.streams is None:
+        raise RejectedError(f"{BACKUP} returns a stream; declare it with yields=...")
+    data, lacks = await _from_own_log(features, _decode_request(call.body))
+    results = call.streams.results
+    for start in range(0, len(data), limits.SNAPSHOT_CHUNK):
+        await results.send(encode(data[start : start + limits.SNAPSHOT_CHUNK]))
+    results.end()
+    await results.wait_arrived()
+    return encode(lacks)
+
+
+# On an observer or a client.
+
+
+async def _from_member(features: Features, request: BackupRequest) -> Backup:
+    """Have a node with the Raft log take the backup, or raise `NoQuorumError` if none can."""
+    kernel = features.kernel
+    clock = kernel.runtime.clock
+
+    async def attempt(member: NodeId, deadline: float) -> Backup:
+        # The deadline only limits the wait for a quorum, because a large file takes its time. The
+        # call still fails if the member dies.
+        body = encode(msgspec.structs.replace(request, timeout=deadline - clock.now()))
+        pieces = ItemReceiver[bytes](
+            BACKUP,
+            bytes,
+            scheduler=kernel.calls.scheduler,
+            idle=kernel.settings.rpc.idle,
+            at_caller=True,
+        )
+        lacks: tuple[str, ...] = ()
+
+        async def call() -> None:
+            nonlocal lacks
+            streams = CallerStreams(None, pieces)
+            try:
+                reply = await kernel.calls.attempt(member, BACKUP, body, inf, streams=streams)
+                lacks = _decode_lacks(reply.body)
+            except MicroosError as error:
+                pieces.end(error)
+            else:
+                pieces.end(None)
+
+        # A failure is raised outside the nursery, which would wrap it in an exception group.
+        outcome: bytes | MicroosError
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call)
+            try:
+                outcome = b"".join([piece async for piece in pieces])
+            except MicroosError as error:
+                outcome = error
+                nursery.cancel_scope.cancel()
+        if isinstance(outcome, MicroosError):
+            raise outcome
+        return outcome, lacks
+
+    # A stale backup is for an outage, so it doesn't wait for members to return.
+    asker = MemberAsker(
+        kernel.any_member, BACKUP, members_max=BEST_EFFORT_MEMBERS if request.stale else None
+    )
+    return await asker.ask(attempt, clock.now() + request.timeout)
+
+
+async def _without_log(features: Features) -> Backup:
+    """Back up the state machines that every node has."""
+    kernel = features.kernel
+    state = (await kernel.log.wait_joined(kernel.runtime.clock.now())).state_machines
+    mark = _mark(features, state)
+    numbers = list(ON_EVERY_NODE)
+    chunks = state.snapshot_only(numbers)
+
+    buckets = features.buckets.durable.declared
+    if not buckets.names:
+        # Record that there are none, or a restore would keep those of the restoring cluster.
+        empty = CompositeStateMachine(1, (DurableStateMachine(), buckets))
+        chunks += empty.snapshot_only(BUCKET_STATE_MACHINES)
+        numbers += BUCKET_STATE_MACHINES
+    why = f"no node with the Raft log responded to {kernel.name!r}"
+    lacks = tuple(f"{each} ({why})" for each in describe_missing(numbers))
+    return await _encode(features, state.epoch, mark, chunks, {}, lacks)
+
+
+# On any node.
+
+
+def _mark(features: Features, state: CompositeStateMachine) -> SnapshotMark:
+    """Return the position of the state, or raise `NoQuorumError` if there is no state yet."""
+    if state.applied == 0:
+        reason = features.kernel.readiness.reason()
+        raise NoQuorumError(f"this node has not received the cluster state yet: {reason}")
+    return SnapshotMark(state.applied, Term(1), state.configuration, state.time)
+
+
+async def _encode(
+    features: Features,
+    epoch: int,
+    mark: SnapshotMark,
+    chunks: list[bytes],
+    files: dict[str, bytes],
+    lacks: tuple[str, ...],
+) -> Backup:
+    kernel = features.kernel
+    header = BackupHeader(epoch, len(chunks), FORMAT, kernel.local.cluster_id.hex(), lacks)
+    nonce = b"" if kernel.keyring is None else kernel.runtime.entropy(12)
+    # Encoding and encrypting a large backup would block the event loop.
+    work = partial(encode_backup, BackupFile(mark, header, chunks, files), kernel.keyring, nonce)
+    data: bytes = await kernel.runtime.work(work)
+    return data, lacks

@@ -13,7 +13,6 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, TypeVarTuple, overload
 
 import trio
@@ -32,6 +31,7 @@ from microos._endpoints.remote import (
     take_options,
 )
 from microos._endpoints.stream import Stream
+from microos._kernel.consensus.feed.protocol import BACKUP
 from microos._kernel.execution import current_node as current
 from microos._kernel.execution.current_node import hosting_node
 from microos._kernel.execution.handle import any_thread, awaited, in_caller, in_node
@@ -50,7 +50,7 @@ from microos.auth._auth import Auth
 from microos.config._config import Config
 from microos.db._databases import Databases
 from microos.discovery._discovery import Discovery
-from microos.errors import NoQuorumError, RejectedError
+from microos.errors import NoQuorumError
 from microos.event._events import Events
 from microos.event._groups.node_groups import ConsumerGroups
 from microos.gossip.members import GossipMember
@@ -68,7 +68,7 @@ from microos.task._tasks import Tasks
 from microos.trace._traces import TraceExporter, Traces
 
 if TYPE_CHECKING:
-    from microos.event._log.local import EventLog
+    from microos._kernel.calls.incoming import IncomingCall
     from microos.task._worker import TaskWorker
 
 P = ParamSpec("P")
@@ -151,6 +151,8 @@ class Node(NodeHandle):
 
         features = build_features(kernel, self._front_ends, services, middleware, exporters)
         self._features = features
+        if not kernel.local.never_holds_log:
+            kernel.calls.serve(BACKUP, self._serve_backup)
         self._calls = features.calls
         self.auth = features.auth
         self.config = features.config
@@ -339,6 +341,8 @@ class Node(NodeHandle):
             TypeError: If the message can't be encoded.
             ValueError: If the topic is invalid.
             LimitError: If the message is too large.
+            RejectedError: If the topic has no subscriber but a durable handler, which only receives
+                events. Nothing is sent.
         """
         messages = self._features.messages
         codec = messages.declared_codecs.get(topic, UNTYPED)
@@ -567,47 +571,48 @@ class Node(NodeHandle):
     async def backup(
         self, *, events: bool = False, stale: bool = False, timeout: float = 10.0
     ) -> bytes:
-        """Return a backup of the config history, accounts, policy, durable buckets and tasks.
+        """Return a backup of the cluster's durable data, ready to be written to a file.
 
-        The backup is a consistent snapshot at a single position in the Raft log, ready to be
-        written to a file. If the cluster has a secret, the backup is encrypted. Cancelling a backup
-        has no effect on the cluster.
+        It has the config with its history, the accounts, the policy, the durable buckets, the
+        tasks, the consumer offsets, the dead letters, and the events that some group has yet to
+        handle, all at a single position in the Raft log. If the cluster has a secret, the backup is
+        encrypted. Cancelling a backup has no effect on the cluster.
 
         Args:
-            events: If true, include the durable events. Defaults to false.
-            stale: If true, back up this node's local state without asking a quorum to confirm that
-                the state is up to date. Use this option when the cluster has lost quorum. Defaults
-                to false.
+            events: If true, also include the events that no group needs. Defaults to false.
+            stale: If true, back up a node's local state without asking a quorum to confirm that the
+                state is up to date. Use this option when the cluster has lost quorum. Defaults to
+                false.
             timeout: Seconds to wait for a quorum. Defaults to 10.
 
         Raises:
             NoQuorumError: If a quorum of voters didn't respond in time.
-            UnavailableError: If this node is an observer and lacks the durable buckets.
-            LimitError: If the events are too large for a backup.
-            RejectedError: If this node is a client, unless it shares a member's data directory.
+            IncompleteBackupError: If the events are too large or can't be read, or if `stale` is
+                true and no node with the Raft log responds. Its `data` has everything else.
         """
         require_seconds("timeout", timeout)
         self._kernel.access.require_scope("backup", ADMIN)
-        if member := self._kernel.member_backups:
-            ask = partial(member.backup, timeout, events=events, stale=stale)
-            return bytes(await self._kernel.runtime.work(ask))
-        log = self._event_log()
-        buckets = self._features.buckets.durable.declared
-        from microos._node.backup import backup
+        from microos._node.backup import BackupRequest, backup
 
-        return await backup(
-            self._kernel, log if events else None, buckets, stale=stale, timeout=timeout
-        )
+        return await backup(self._features, BackupRequest(events, stale, timeout))
+
+    async def _serve_backup(self, call: IncomingCall) -> bytes:
+        from microos._node.backup import serve_backup
+
+        return await serve_backup(self._features, call)
 
     async def restore(
         self, data: bytes, *, allow_unauthenticated: bool = False, timeout: float = 30.0
-    ) -> None:
+    ) -> tuple[str, ...]:
         """Replace the cluster's data with a backup from this cluster or another one.
 
-        Locks and in-memory buckets are unaffected, and new fencing tokens are greater than all
-        earlier ones. Changes that other nodes make during the restore are lost. If the call is
-        cancelled, the data may or may not have been replaced. A peering that this cluster didn't
-        already have is paused until you repeat `microos peering add`.
+        The data is replaced on all nodes or on none, at one moment, and writes wait briefly for it.
+        In-memory buckets are unaffected. The holders of locks lose them, and new fencing tokens are
+        greater than all earlier ones. A peering that this cluster didn't already have is paused
+        until you repeat `microos peering add`.
+
+        If the call is cancelled, the data may or may not have been replaced. However it ends, it
+        never undoes a write that begins afterward.
 
         Args:
             data: A backup, as returned by `backup`.
@@ -616,41 +621,27 @@ class Node(NodeHandle):
                 Defaults to false.
             timeout: Seconds to wait for the restore. Defaults to 30.
 
+        Returns:
+            A description of each kind of data that the backup lacks, which is also logged. It is
+            empty for a complete backup.
+
         Raises:
-            NoQuorumError: If a quorum of voters didn't respond in time. Nothing was changed.
-            UncertainError: If the data was replaced, but this node didn't become ready again in
-                time, or the other voters didn't follow it.
-            ConflictError: If this node was held up, and has followed another node's restore.
+            UnavailableError: If a quorum of voters didn't respond in time, or this node's disk is
+                failing. Nothing was changed.
+            UncertainError: If the last step was sent, but not confirmed in time.
+            ConflictError: If another restore ran at the same time. This one changed nothing.
+            LimitError: If the disks lack the space. Nothing was changed.
             RejectedError: If `data` is not a valid backup or fails authentication
-                (`unauthenticated`), or if this node is not a voter. Nothing was changed.
+                (`unauthenticated`), or if too few voters have a data directory (`no_data_dir`).
+                Nothing was changed.
         """
         require_seconds("timeout", timeout)
         self._kernel.access.require_scope("restore", ADMIN)
-        if member := self._kernel.member_backups:
-            await self._kernel.runtime.work(
-                partial(member.restore, data, timeout, allow_unauthenticated=allow_unauthenticated)
-            )
-            return
-        from microos._node.backup import restore
+        from microos._node.restore import restore
 
-        await restore(
-            self._kernel,
-            self._event_log(),
-            self._features.peering.state_machine,
-            self._features.auth_driver.issuer.rejections,
-            data,
-            allow_unauthenticated=allow_unauthenticated,
-            timeout=timeout,
+        return await restore(
+            self._features, data, allow_unauthenticated=allow_unauthenticated, timeout=timeout
         )
-
-    def _event_log(self) -> EventLog:
-        log = self._features.event_parts.log
-        if log is None:
-            raise RejectedError(
-                f"node {self.name!r} runs in client mode and stores no data; use a cluster member "
-                "instead"
-            )
-        return log
 
     def statistics(self) -> NodeStatistics:
         """Return the node's state, counters, and queue sizes and bounds. This does no I/O."""

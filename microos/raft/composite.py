@@ -14,6 +14,7 @@ position.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from io import BytesIO
 from itertools import chain
 
@@ -22,8 +23,9 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.encoding.hashing import xxh3
+from microos._base.failures.exceptions import public_error_name
 from microos._base.types import Index, SessionId
-from microos.errors import RemoteProtocolError
+from microos.errors import MicroosError, RemoteProtocolError, UnavailableError
 from microos.raft.entry import (
     CommandStamp,
     Configuration,
@@ -35,13 +37,25 @@ from microos.raft.entry import (
     decode_configuration,
 )
 from microos.raft.lineage import LEADER_PERIODS_MAX, LeaderPeriod
+from microos.raft.restore import (
+    PAUSE_MAX,
+    LastRestore,
+    ReceivesFiles,
+    UploadStateMachine,
+    WritePause,
+    decode_replacement,
+    refusal,
+)
 from microos.raft.sessions import (
     CheckpointSession,
     CloseSessions,
     EndSessionsResult,
+    EntryResult,
     ExpireSessions,
     OpenSession,
+    PauseWrites,
     RaiseClusterVersion,
+    RestoreBackup,
     SessionEnded,
     SessionInfo,
     SessionSnapshot,
@@ -50,7 +64,7 @@ from microos.raft.sessions import (
     SystemResult,
     decode_system_command,
 )
-from microos.raft.state_machine import DeferrableEvent, StateMachine, rejected
+from microos.raft.state_machine import CommandRejected, DeferrableEvent, StateMachine, rejected
 
 SYSTEM = 0
 """ID of the system state machine, which stores sessions, the applied index and configuration."""
@@ -102,6 +116,9 @@ class _SystemState(msgspec.Struct, frozen=True, array_like=True):
     sessions: tuple[SessionSnapshot, ...]
     cluster_version: int
     leader_periods: tuple[LeaderPeriod, ...] = ()
+    pause: WritePause = WritePause()
+    last_restore: LastRestore = LastRestore()
+    """Snapshots of format 6 and earlier lack it, because their restores began a new Raft log."""
 
 
 _decode_chunk: Decoder[_SnapshotChunk] = Decoder(_SnapshotChunk)
@@ -115,8 +132,7 @@ class CompositeStateMachine:
         """Create the initial state, before any entries have been applied.
 
         Args:
-            epoch: The cluster epoch, starting at 1. It is part of every ID derived from a Raft log
-                position.
+            epoch: The cluster epoch in which the Raft log began, starting at 1.
             state_machines: The state machines, which must be the same on all members and have
                 distinct positive numbers.
         """
@@ -126,7 +142,8 @@ class CompositeStateMachine:
         }
         assert len(self._state_machines) == len(state_machines)
         assert SYSTEM not in self._state_machines
-        self.epoch = epoch
+        self.log_epoch = epoch
+        """The epoch in which the Raft log began, which tells it from the cluster's earlier logs."""
         self._sessions = SessionTable()
 
         self.applied = Index(0)
@@ -139,6 +156,18 @@ class CompositeStateMachine:
         """The current cluster version; see `sessions.CLUSTER_VERSION`."""
         self.leader_periods: tuple[LeaderPeriod, ...] = ()
         """The most recent leader periods, oldest first, which identify this timeline."""
+        self._pause = WritePause()
+        self.last_restore = LastRestore()
+
+    @property
+    def epoch(self) -> int:
+        """The cluster epoch, which is part of every ID that is derived from a log position."""
+        return max(self.log_epoch, self.last_restore.epoch)
+
+    @property
+    def entry_time(self) -> int:
+        """`time` without the jumps that restores have caused, as the Raft core knows it."""
+        return self.time - self.last_restore.time_offset
 
     def begin(self, mark: SnapshotMark) -> None:
         """Advance the empty state to `mark`, the initial snapshot of a new cluster."""
@@ -165,7 +194,7 @@ class CompositeStateMachine:
         assert entry.index == self.applied + 1
         # Clamp the timestamp. State machines rely on monotonic time, but a faulty leader can commit
         # an entry with an earlier timestamp, and every member must still apply that entry.
-        self.time = max(self.time, entry.time)
+        self.time = max(self.time, entry.time + self.last_restore.time_offset)
         self.applied = entry.index
 
         if entry.kind != EntryKind.COMMAND:
@@ -235,6 +264,9 @@ class CompositeStateMachine:
                 )
             return self._apply_system_command(body, stamp, events)
 
+        if refused := refusal(command, self.time, self._pause, self.last_restore):
+            return refused
+
         state_machine = self._state_machines.get(command.state_machine)
         if state_machine is None:
             return rejected(
@@ -264,6 +296,11 @@ class CompositeStateMachine:
                 self.cluster_version = max(self.cluster_version, cluster_version)
                 result = EndSessionsResult(())  # This command has no result type of its own.
                 system_events = ()
+            case PauseWrites(numbers):
+                self._pause = WritePause(stamp.index, self.time + PAUSE_MAX, numbers)
+                return encode(EntryResult(stamp.index))
+            case RestoreBackup():
+                return encode(self._try_restoring_backup(body, stamp, events))
         events.extend((SYSTEM, event) for event in system_events)
 
         ended = tuple(event.session for event in system_events if isinstance(event, SessionEnded))
@@ -278,6 +315,55 @@ class CompositeStateMachine:
         for number, state_machine in self._state_machines.items():
             released = state_machine.on_sessions_ended(ended, stamp)
             events.extend((number, event) for event in released)
+
+    # Restoring a backup.
+
+    def _try_restoring_backup(
+        self, command: RestoreBackup, stamp: CommandStamp, events: list[tuple[int, object]]
+    ) -> SystemResult:
+        try:
+            self._restore_backup(command, stamp, events)
+        except RemoteProtocolError:
+            return CommandRejected("RejectedError", "bad_request", "the upload is not a backup")
+        except MicroosError as error:
+            return CommandRejected(public_error_name(error), error.reason, str(error))
+        return EntryResult(stamp.index)
+
+    def _restore_backup(
+        self, command: RestoreBackup, stamp: CommandStamp, events: list[tuple[int, object]]
+    ) -> None:
+        """Replace the paused state machines with the upload, or raise without changing anything.
+
+        A client has no upload, so it always raises. That keeps it in step with the members, because
+        they send it a snapshot in place of an entry that has succeeded.
+        """
+        upload = self._state_machines.get(UploadStateMachine.number)
+        if not isinstance(upload, UploadStateMachine):
+            raise RemoteProtocolError("expected an upload")
+        data = upload.contents(command.upload_id, command.ends_epoch, stamp)
+        if command.paused_at != self._pause.index or self.time >= self._pause.until:
+            raise UnavailableError("its last step was held up for too long", reason="restoring")
+        replacement = decode_replacement(data)
+        del data
+        if replacement.epoch <= self.epoch:
+            raise RemoteProtocolError("expected a later epoch")
+
+        numbers = self.replace(replacement.chunks)
+        for number in numbers:
+            state_machine = self._state_machines[number]
+            if isinstance(state_machine, ReceivesFiles):
+                with suppress(RemoteProtocolError):  # A malformed file counts as a missing one.
+                    state_machine.receive(replacement.files)
+
+        # Log time must not run backward, either for the kept state or for the restored one.
+        jump = max(0, replacement.time - self.time)
+        self.time += jump
+        time_offset = self.last_restore.time_offset + jump
+        self.last_restore = LastRestore(replacement.epoch, stamp.index, numbers, time_offset)
+        self._pause = WritePause()
+
+        events.extend((number, StateMachineRestored(stamp.index)) for number in (SYSTEM, *numbers))
+        events.extend((upload.number, event) for event in upload.discard())
 
     # Reads.
 
@@ -321,6 +407,8 @@ class CompositeStateMachine:
             sessions=self._sessions.snapshot(hides_results=hides_results),
             cluster_version=self.cluster_version,
             leader_periods=self.leader_periods,
+            pause=self._pause,
+            last_restore=self.last_restore,
         )
         chunk_iterators = [_encode_chunks(SYSTEM, SYSTEM_VERSION, [encode(system)])]
 
@@ -340,21 +428,21 @@ class CompositeStateMachine:
             chunks += _encode_chunks(number, state_machine.version, state_machine.snapshot_parts())
         return chunks
 
-    def replace(self, chunks: Sequence[bytes]) -> set[int]:
+    def replace(self, chunks: Iterable[bytes]) -> tuple[int, ...]:
         """Restore only the state machines contained in `chunks`, and return their numbers.
 
         Raises:
             RemoteProtocolError: If the chunks are invalid, in which case nothing is changed.
         """
-        numbers = {_decode_chunk(chunk).state_machine for chunk in chunks}
-        if SYSTEM in numbers:
+        joined = self._reassemble(chunks)
+        if SYSTEM in joined:
             raise RemoteProtocolError("expected a partial snapshot, got a full one")
-        before = self.snapshot()
-        try:
-            self.restore([*self.snapshot(without=numbers), *chunks])
-        except RemoteProtocolError:
-            self.restore(before)
-            raise
+        numbers = tuple(sorted(joined))
+        # A failed `restore` corrupts the state, so do a dry run on fresh instances.
+        for number in numbers:
+            type(self._state_machines[number])().restore(joined[number])
+        for number in numbers:
+            self._state_machines[number].restore(joined.pop(number))
         return numbers
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -374,6 +462,8 @@ class CompositeStateMachine:
         self.configuration = system.configuration
         self.cluster_version = system.cluster_version
         self.leader_periods = system.leader_periods
+        self._pause = system.pause
+        self.last_restore = system.last_restore
 
     def check_snapshot(self, mark: SnapshotMark, chunks: Iterable[bytes]) -> None:
         """Check that a snapshot from another node can be restored on this node. Cost: O(state).

@@ -402,6 +402,13 @@ class Raft:
         if self.role is not ElectionRole.LEADER and self._can_campaign():
             self._start_election()
 
+    def renew_term(self, now: float) -> None:
+        """If this member is the leader, step down and stand for the next term immediately."""
+        self._now = max(self._now, now)
+        if self.leadership is not None and self._can_campaign():
+            self._become_follower(self.term, reason="restored")
+            self._become_candidate(force=True)
+
     def compact(self, mark: SnapshotMark, first: Index) -> None:
         """Discard the entries before `first`, which are covered by a stored snapshot.
 

@@ -33,7 +33,10 @@ class BecameLeader(msgspec.Struct, frozen=True):
 
 
 class SteppedDown(msgspec.Struct, frozen=True):
-    """The leader stepped down. `reason` is `higher_term`, `quorum`, `removed` or `stalled`."""
+    """The leader stepped down.
+
+    `reason` is `higher_term`, `quorum`, `removed`, `stalled` or `restored`.
+    """
 
     _logged_as = ("info", "stepped_down")
 

@@ -28,7 +28,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder
-from microos._base.types import BootId, NodeId, SessionId, pack_position
+from microos._base.types import BootId, Index, NodeId, SessionId, pack_position
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import CommandStamp, LogCommand, decode_command
 from microos.raft.state_machine import CommandRejected, rejected
@@ -89,8 +89,29 @@ class RaiseClusterVersion(msgspec.Struct, frozen=True, array_like=True, tag=5):
     cluster_version: Annotated[int, msgspec.Meta(ge=1)]
 
 
+class PauseWrites(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Refuses the commands of the state machines that are about to be restored (`restore.py`)."""
+
+    state_machines: Annotated[tuple[int, ...], msgspec.Meta(max_length=64)]
+
+
+class RestoreBackup(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """Replaces those state machines with the uploaded ones, and begins a new epoch."""
+
+    upload_id: int
+    ends_epoch: int
+    paused_at: Index
+    """The result of the restorer's `PauseWrites`."""
+
+
 SystemCommand = (
-    OpenSession | CloseSessions | ExpireSessions | CheckpointSession | RaiseClusterVersion
+    OpenSession
+    | CloseSessions
+    | ExpireSessions
+    | CheckpointSession
+    | RaiseClusterVersion
+    | PauseWrites
+    | RestoreBackup
 )
 decode_system_command: Decoder[SystemCommand] = Decoder(SystemCommand)
 
@@ -132,7 +153,15 @@ class CheckpointResult(msgspec.Struct, frozen=True, array_like=True, tag=3):
     known: bool
 
 
-SystemResult = CommandRejected | OpenSessionResult | EndSessionsResult | CheckpointResult
+class EntryResult(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """The result of `PauseWrites` and `RestoreBackup`: the index at which they took effect."""
+
+    index: Index
+
+
+SystemResult = (
+    CommandRejected | OpenSessionResult | EndSessionsResult | CheckpointResult | EntryResult
+)
 decode_system_result: Decoder[SystemResult] = Decoder(SystemResult)
 
 # Events that the system state machine delivers to local listeners.

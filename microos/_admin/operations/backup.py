@@ -13,7 +13,7 @@ from microos._admin.registry import AdminCaller, operation
 from microos._base import limits
 from microos._base.security.access import ADMIN, actor, on_behalf_of
 from microos._node.internals import features_of
-from microos.errors import LimitError
+from microos.errors import IncompleteBackupError, LimitError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -23,6 +23,9 @@ class BackupOmissions(Struct):
     """Follows the last piece of the file."""
 
     omissions: list[str]
+    """The data that no backup includes."""
+    lacks: list[str]
+    """The data that this one should include but doesn't, which makes it incomplete."""
 
 
 @operation(
@@ -40,13 +43,15 @@ async def backup(
     """Back up the cluster's durable data to a file.
 
     The command writes a consistent snapshot to FILE, containing the config and its history, the
-    accounts, the policy and the durable buckets. The backup is encrypted if the cluster has a
+    accounts, the policy, the durable buckets, the tasks, the consumer offsets, the dead letters and
+    the events that some group has yet to handle. The backup is encrypted if the cluster has a
     secret. Locks, in-memory buckets, databases and data on external engines aren't included, and
-    the command lists what it has left out.
+    the command lists what it has left out. If the events don't fit, it saves everything else, marks
+    the file as incomplete, and fails.
 
     Args:
-        events: Include durable events.
-        stale: Back up this node's possibly stale replica, even if the cluster has no quorum.
+        events: Also include the events that no group needs.
+        stale: Back up a node's possibly stale replica, even if the cluster has no quorum.
 
     Example:
         microos backup /backups/monday
@@ -54,26 +59,23 @@ async def backup(
     who = actor.get()
     if who is not None and node.statistics().leader:
         who = replace(who, kind="command")  # The cluster can issue tokens, so require one.
+    lacks: tuple[str, ...] = ()
     with on_behalf_of(who):
-        data = await node.backup(events=events, stale=stale, timeout=timeout)
+        try:
+            data = await node.backup(events=events, stale=stale, timeout=timeout)
+        except IncompleteBackupError as error:
+            data, lacks = error.data, error.lacks
     for start in range(0, len(data), limits.MIB):
         yield data[start : start + limits.MIB]
-    yield BackupOmissions(_omissions(node, has_events=events))
+    yield BackupOmissions(_omissions(node, has_all_events=events), list(lacks))
 
 
-def _omissions(node: Node, *, has_events: bool) -> list[str]:
+def _omissions(node: Node, *, has_all_events: bool) -> list[str]:
     """Return the data that a backup of this node lacks, each with what to do about it."""
-    features = features_of(node)
-    kernel = features.kernel
+    kernel = features_of(node).kernel
     omissions = ["in-memory buckets and locks"]
-    if not has_events:
-        omissions.append("events, dead letters and consumer offsets; add --events to include them")
-
-    if not kernel.log.is_local:
-        remedy = "an observer lacks them, so back up a voter"
-        omissions.append(f"tasks, schedules and delayed events; {remedy}")
-        if buckets := sorted(features.buckets.durable.declared.names):
-            omissions.append(f"the durable buckets {', '.join(buckets)}; {remedy}")
+    if not has_all_events:
+        omissions.append("events that no consumer group needs; add --events to include them")
 
     remedy = "back them up with that server's own tools"
     for setting, url, _problem, _age in kernel.engines.report():
@@ -88,7 +90,7 @@ def _omissions(node: Node, *, has_events: bool) -> list[str]:
 
 class Restored(Struct):
     notices: list[str]
-    """What the operator has left to do."""
+    """What the backup lacked, and what the operator has left to do."""
 
 
 # The backup is uploaded in chunks, so that the node can authorize the client before buffering a
@@ -104,9 +106,10 @@ async def restore(
 ) -> Restored:
     """Restore the cluster's durable data from a backup.
 
-    This replaces the config, accounts, policy and durable buckets with those in FILE, and discards
-    any changes made while the restore is in progress. Locks and in-memory buckets are unaffected,
-    and fencing tokens continue to increase monotonically.
+    This replaces the config, accounts, policy, durable buckets, tasks, events and consumer offsets
+    with those in FILE, on all nodes or on none. In-memory buckets are unaffected, and fencing
+    tokens continue to increase monotonically. If the backup lacks some of that data, the command
+    says so.
 
     If all machines were lost, first start a new cluster with the same cluster secret and label,
     then restore the backup into it. Peerings that the cluster didn't already have are paused until
@@ -126,9 +129,11 @@ async def restore(
         return Restored([])
     contents = bytes(caller.upload)
     caller.upload.clear()
-    await node.restore(
+    lacks = await node.restore(
         contents, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
     )
     peerings = features_of(node).peering.state_machine.peerings.values()
     paused = [each for each in peerings if each.is_paused]
-    return Restored([f"peering {each.name} is down: {each.why_paused()}" for each in paused])
+    notices = [f"not restored: the backup lacks {each}" for each in lacks]
+    notices += [f"peering {each.name} is down: {each.why_paused()}" for each in paused]
+    return Restored(notices)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
-from microos._base.encoding.codec import encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.types import BootId, NodeId
 from microos._kernel.calls.data_path import DataPath
@@ -35,7 +35,8 @@ from microos._kernel.observability.telemetry import NodeTelemetry
 from microos.errors import MicroosError, NoQuorumError, RejectedError, UnavailableError
 from microos.raft.entry import Configuration
 from microos.raft.quorum import failure_tolerance
-from microos.raft.state_machine import TypedStateMachine
+from microos.raft.restore import PAUSED, SESSION_PREDATES_RESTORE
+from microos.raft.state_machine import CommandRejected, TypedStateMachine
 
 if TYPE_CHECKING:
     from microos._kernel.consensus.member.group import MemberGroup
@@ -45,6 +46,12 @@ R = TypeVar("R")
 
 GIVE_BACK_RETRY_DELAY = 0.5
 """Seconds between attempts to release a lost lease."""
+
+RESTORE_RETRY_DELAY = 0.25
+"""Seconds before a command that a restore has refused is submitted again."""
+
+_REFUSED_BY_RESTORE = (PAUSED, SESSION_PREDATES_RESTORE)
+_decode_rejection: Decoder[CommandRejected] = Decoder(CommandRejected)
 
 DATA_DIR_POLL_INTERVAL = 0.05
 """Seconds between checks of whether members with a data directory have become voters."""
@@ -170,6 +177,7 @@ class ReplicatedLog:
             UncertainError: If the command was sent but timed out. It may still commit.
             OverloadedError: If the command queue stayed full until the deadline.
             LimitError: If the command is too large, or the node's disk is full.
+            UnavailableError: If a restore has paused writes until the deadline, or ended `session`.
         """
         deadline = self._clock.now() + timeout
         with self._recorder.span("commit", "commit", durations=self._commits):
@@ -180,9 +188,19 @@ class ReplicatedLog:
                     # The command was never sent, so a shared session can simply be replaced.
                     if error.reason != TIMELINE_REPLACED or session is not None:
                         raise
-                else:
-                    self.on_committed(len(command))
+                    continue
+                self.on_committed(len(command))
+                if data not in _REFUSED_BY_RESTORE:
                     return data
+
+                # The command had no effect. A pause is brief, and a shared session gets replaced.
+                is_final = data == SESSION_PREDATES_RESTORE and session is not None
+                if is_final or self._clock.now() + 2 * RESTORE_RETRY_DELAY >= deadline:
+                    raise _decode_rejection(data).to_error()
+                await in_node(self._wait_for_restore())
+
+    async def _wait_for_restore(self) -> None:
+        await self._clock.sleep(RESTORE_RETRY_DELAY)
 
     @in_caller
     async def _submit(

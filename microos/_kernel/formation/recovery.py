@@ -113,7 +113,7 @@ async def _create_report(
     prefix = f"{QUARANTINE}-{log.quarantine}" if log.quarantine else f"epoch-{files.identity.epoch}"
     return RecoveryReport(
         cluster=files.identity.cluster.hex(),
-        epoch=files.identity.epoch,
+        epoch=state.epoch,
         term=log.log.last_term,
         index=last_index,
         voters=tuple(names.get(node_id, node_id) for node_id in voters(state.configuration)),

@@ -4,7 +4,7 @@
                      │ yes                                              ▼
                      └────▶ recover, quarantining a corrupt log ───▶ OpenLog ─▶ replay
 
-Recovering or restoring a cluster starts a new epoch. The previous epoch's files are set aside, and
+Recovering a cluster starts a new epoch with a new log. The previous log's files are set aside, and
 the node can keep its ID because no votes carry over to the new group.
 
 A corrupt log is never repaired by truncation, because the lost part may contain acknowledged votes
@@ -249,7 +249,8 @@ class NodeFiles:
         """
         voters = (self.identity.node_id,)
         configuration = state_machines.configuration = Configuration(voters=voters)
-        mark = SnapshotMark(state_machines.applied, Term(1), configuration, state_machines.time)
+        time = state_machines.entry_time
+        mark = SnapshotMark(state_machines.applied, Term(1), configuration, time)
         state = encode_snapshot(mark, state_machines.snapshot())
         with wrap_os_errors(FIRST_STATE):
             await replace_file(self._disk, FIRST_STATE, [state])
@@ -261,7 +262,7 @@ class NodeFiles:
         from microos._kernel.storage.wal import WriteAheadLog, archive_older_epoch
         from microos.raft.log import RaftLog
 
-        is_later_epoch = cluster.epoch > 1  # The cluster has been recovered or restored.
+        is_later_epoch = cluster.epoch > 1  # This isn't the cluster's first log.
         if is_later_epoch:
             with wrap_os_errors(FIRST_STATE):
                 has_first_state = FIRST_STATE in await self._disk.names()

@@ -33,6 +33,7 @@ from microos._kernel.consensus.current_group import CurrentGroup
 from microos._kernel.consensus.disk.disk_retry import retry_while_full
 from microos._kernel.consensus.feed.last_known import ASK_INTERVAL, find_newest_copy, is_copy
 from microos._kernel.consensus.feed.protocol import (
+    FREE_SPACE,
     IS_REPLACED,
     FeedRequest,
     FeedSnapshotChunk,
@@ -51,11 +52,13 @@ from microos._kernel.observability.diagnostics import ClusterEstablished, DiskFu
 from microos._kernel.ownership.lookup import RingOwnership
 from microos._kernel.roles.raft_role import RaftRole, Replayed
 from microos._kernel.shutdown.sequence import ShutdownSequence
+from microos._kernel.storage.files import wrap_os_errors
 from microos.errors import MicroosError, StorageError
 from microos.raft.autopilot import log_holders
 from microos.raft.composite import CompositeStateMachine, StateMachineRestored
 from microos.raft.configuration import voters as all_voters
 from microos.raft.entry import InitialCluster
+from microos.raft.restore import UploadEnded, UploadStateMachine
 
 HAS_VACANCY = "microos.place"
 """The endpoint that reports whether the Raft group includes the caller or has a vacancy."""
@@ -98,6 +101,10 @@ class MemberRole(RaftRole):
 
         self._calls.serve(SUBMIT, self._submit_for_another, while_draining=True)
         self._calls.serve(HAS_VACANCY, self._has_vacancy, while_draining=True)
+
+        # A backup passes through the log on its way to being restored.
+        parts.state_machines.register(UploadStateMachine(), self._erase_upload, members_only=True)
+        self._calls.serve(FREE_SPACE, self._free_space)
 
     async def run(self, recovered: Replayed | None) -> None:
         """Find or bootstrap a cluster if necessary, and participate until the storage fails."""
@@ -180,7 +187,6 @@ class MemberRole(RaftRole):
         self._use(None)
         self._current.joined = trio.Event()
         self._current.caught_up = trio.Event()
-        self._epochs.ended.set()
         await self._streamer.end()
         group.sessions.end()  # Sessions don't carry over to the next epoch.
         await group.consensus.end()
@@ -244,7 +250,7 @@ class MemberRole(RaftRole):
             # A node that the group may need for an election must keep its log.
             is_outside_group = (
                 newest is not None
-                and newest.epoch == group.state_machines.epoch
+                and newest.epoch == group.state_machines.log_epoch
                 and newest.index > group.consensus.raft.log.last_index
                 and node_id not in newest.group
             )
@@ -318,6 +324,17 @@ class MemberRole(RaftRole):
         reply = await self._calls.attempt(leader_id, IS_REPLACED, encode(position), deadline)
         return _decode_bool(reply.body)
 
+    async def _free_space(self, call: IncomingCall) -> bytes:
+        with wrap_os_errors("the data directory"):
+            free, _size = await self._local.runtime.disk.space()
+        return encode(float(free))
+
+    def _erase_upload(self, event: object) -> None:
+        # The log's files hold the backup and, after a restore, the data that it has replaced. In a
+        # quiet cluster, they would keep both long after that data has expired or been deleted.
+        if isinstance(event, UploadEnded) and (group := self._log.member_group) is not None:
+            group.consensus.erase_applied()
+
     async def _has_vacancy(self, call: IncomingCall) -> bytes:
         group = await self._log.wait_member(call.deadline)
         # A partitioned member may have a stale configuration.
@@ -353,6 +370,7 @@ class MemberRole(RaftRole):
             ClientGroup(self._parts, sessions=former.sessions, begin_log=creator.attempt)
         )
         group.continue_from(position)
+        group.state_machines.last_restore = former.state_machines.last_restore  # It has the epoch.
         await former.consensus.end()
         self._discard_members_only_state()
 

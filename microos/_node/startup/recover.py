@@ -97,7 +97,7 @@ async def _recover(kernel: Kernel, log: SalvagedLog, *, confirmed: bool) -> Reco
         reason=f"`microos-node recover` continued from index {report.index} of one node's log",
     )
 
-    await events.chunk_store.archive_unused(f"epoch-{report.epoch}-")
+    await events.chunk_store.archive_unused(f"epoch-{state.log_epoch}-")
     await kernel.state_machines.save_files()  # The new epoch's snapshot refers to these files.
     new_log = await kernel.local.files.begin_epoch(report.epoch + 1, state)
     await new_log.wal.close()  # The node opens it again when it is next started.

@@ -467,7 +467,7 @@ class ClientGroup:
     def continue_from(self, position: FeedRequest) -> None:
         """Take over a former member's position, so that the first stream checks its timeline."""
         self._replica.origin.cluster = position.cluster
-        self.state_machines.epoch = position.epoch
+        self.state_machines.log_epoch = position.epoch
         self.state_machines.applied = position.index
         period = position.leader_period
         self.state_machines.leader_periods = () if period is None else (period,)

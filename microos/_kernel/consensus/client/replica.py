@@ -86,7 +86,7 @@ class ClientReplica:
 
     def load(self, last_chunk: FeedSnapshotChunk, chunks: list[bytes]) -> None:
         """Replace the state with a snapshot."""
-        self.state_machines.epoch = last_chunk.epoch
+        self.state_machines.log_epoch = last_chunk.epoch
 
         # If loading fails halfway, the next stream must not resume from what is left.
         self.needs_snapshot = True
@@ -115,8 +115,8 @@ class ClientReplica:
         self.progress.unpark_all()
 
     def shares_epoch_with(self, chunk: FeedSnapshotChunk) -> bool:
-        """Return whether a snapshot is from our cluster and epoch, so its index is comparable."""
-        return chunk.cluster == self.origin.cluster and chunk.epoch == self.state_machines.epoch
+        """Return whether a snapshot is from our cluster's Raft log, so its index is comparable."""
+        return chunk.cluster == self.origin.cluster and chunk.epoch == self.state_machines.log_epoch
 
     def check_cluster_version(self) -> None:
         """Raise `UnavailableError` on an observer that is too old to hold this cluster's log."""

@@ -32,7 +32,6 @@ from math import inf
 
 import trio
 
-from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._base.types import Index, NodeId
 from microos._kernel.calls.outgoing import CallerStreams
@@ -49,6 +48,7 @@ from microos._kernel.consensus.feed.protocol import (
 from microos._kernel.consensus.parts import GroupParts
 from microos.errors import MicroosError, OverloadedError, RemoteProtocolError, UnavailableError
 from microos.raft.entry import RaftEntry
+from microos.raft.restore import SNAPSHOT_WITH_UPLOAD_MAX
 
 STALL_TIMEOUT = 10.0
 """Seconds without data after which a client that is catching up fails over."""
@@ -84,7 +84,7 @@ class PartialSnapshot:
     def add(self, data: bytes) -> None:
         self.chunks.append(data)
         self.size += len(data)
-        if self.size > limits.SNAPSHOT_MAX:
+        if self.size > SNAPSHOT_WITH_UPLOAD_MAX:
             raise RemoteProtocolError("the snapshot exceeds the size limit")
 
 

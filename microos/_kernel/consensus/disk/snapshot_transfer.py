@@ -32,6 +32,7 @@ from microos._kernel.storage.snapshot import check_snapshot, decode_snapshot, re
 from microos.errors import RemoteProtocolError, StorageError
 from microos.raft.entry import SnapshotMark
 from microos.raft.messages import InstallSnapshot, check_mark
+from microos.raft.restore import SNAPSHOT_WITH_UPLOAD_MAX
 
 WINDOW_MAX = 512 * limits.KIB
 """The maximum number of bytes in flight."""
@@ -56,7 +57,7 @@ class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     transfer: int
     message: InstallSnapshot
-    size: Annotated[int, msgspec.Meta(ge=1, le=limits.SNAPSHOT_MAX)]
+    size: Annotated[int, msgspec.Meta(ge=1, le=SNAPSHOT_WITH_UPLOAD_MAX)]
     digest: int
 
 
@@ -163,7 +164,9 @@ class SnapshotTransfers:
     def queues(self) -> tuple[QueueStatistics, ...]:
         size = self.received
         return (
-            QueueStatistics("snapshots.incoming_bytes", size, limits.SNAPSHOT_MAX, "latest", 0),
+            QueueStatistics(
+                "snapshots.incoming_bytes", size, SNAPSHOT_WITH_UPLOAD_MAX, "latest", 0
+            ),
         )
 
     async def send(self, node_id: NodeId, message: InstallSnapshot) -> bool:

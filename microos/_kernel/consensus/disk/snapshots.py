@@ -149,7 +149,7 @@ class RaftSnapshots:
         if term is None or self._raft.log.pending is not None:
             return  # A received snapshot is about to replace the log and the state.
         mark = SnapshotMark(
-            applied, term, self._state_machines.configuration, self._state_machines.time
+            applied, term, self._state_machines.configuration, self._state_machines.entry_time
         )
 
         # Capture the state before the first `await`, while it still matches `mark`.

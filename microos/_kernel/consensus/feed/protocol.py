@@ -25,6 +25,12 @@ VACANCY = "microos.vacancy"
 BARRIER = "microos.barrier"
 """The endpoint that returns a read index, which covers everything committed so far."""
 
+BACKUP = "microos.backup"
+"""The endpoint that streams a backup file, and then returns what it lacks."""
+
+FREE_SPACE = "microos.free_space"
+"""The endpoint that returns the bytes that are left on a member's disk, before a restore."""
+
 IS_REPLACED = "microos.replaced"
 """The endpoint that returns whether a `FeedRequest`'s position belongs to a replaced timeline."""
 
@@ -53,6 +59,7 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
     cluster: _Cluster = b""
     """The cluster ID, or empty if the client has no state yet."""
     epoch: _Epoch = 0
+    """The epoch in which the Raft log began. A restore doesn't change it."""
     index: _Position = Index(0)
     needs_all: bool = False
     """Whether to send a full snapshot of all state machines and then end the stream.
@@ -70,7 +77,8 @@ class FeedRequest(msgspec.Struct, frozen=True, array_like=True):
 def position_of(cluster: bytes, state_machines: CompositeStateMachine) -> FeedRequest:
     """Return the request that resumes after the last entry that `state_machines` have applied."""
     period = leader_period_at(state_machines.leader_periods, state_machines.applied)
-    return FeedRequest(cluster, state_machines.epoch, state_machines.applied, leader_period=period)
+    epoch = state_machines.log_epoch
+    return FeedRequest(cluster, epoch, state_machines.applied, leader_period=period)
 
 
 class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -78,6 +86,7 @@ class FeedSnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     cluster: _Cluster
     epoch: _Epoch
+    """As in `FeedRequest`."""
     index: _Position
     data: bytes
     is_last: bool
@@ -98,6 +107,7 @@ class FeedTimelineReplaced(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
     cluster: _Cluster
     epoch: Annotated[int, msgspec.Meta(ge=1, lt=1 << 25)]
+    """The cluster's current epoch."""
     forked_at: Annotated[Index, msgspec.Meta(ge=0, lt=1 << INDEX_BITS)]
     """The first index at which the two timelines differ, as far as the member can tell."""
 

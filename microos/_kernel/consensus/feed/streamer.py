@@ -148,7 +148,7 @@ class _SharedSnapshot:
     """A snapshot of the replicated state that is shared between concurrent streams."""
 
     def __init__(self, state_machines: CompositeStateMachine, chunks: list[bytes]) -> None:
-        self.epoch = state_machines.epoch
+        self.epoch = state_machines.log_epoch
         self.index = state_machines.applied
         self.chunks = chunks
 
@@ -248,7 +248,7 @@ class StateStreamer:
             and applied < awaited_index  # The follower lacks entries,
             and stream is not None
             and stream.position <= applied  # which its stream hasn't sent yet,
-            and applied + 1 >= group.consensus.raft.log.first_index  # and which are in memory.
+            and applied + 1 >= _first_to_stream(group)  # and which we can send.
         ):
             entries = self._entries_after(group, applied)
             stream.piggybacked = entries[-1].index
@@ -291,7 +291,7 @@ class StateStreamer:
         follow = decode_feed_request(call.body)
         notice = await self._check_timeline(group, follow)
         # Members have their own way into another epoch (`_kernel/formation/epochs.py`).
-        return encode(notice is not None and notice.epoch == follow.epoch)
+        return encode(notice is not None and group.state_machines.log_epoch == follow.epoch)
 
     def _require_copy(self) -> CompositeStateMachine:
         state = self._log.require_member().state_machines
@@ -305,7 +305,8 @@ class StateStreamer:
         node_id = self._local.node_id
         is_stale = self._log.is_stale
         is_starting = not self._has_state()
-        return encode(KnownCopy(node_id, state.epoch, state.applied, is_stale, group, is_starting))
+        epoch = state.log_epoch
+        return encode(KnownCopy(node_id, epoch, state.applied, is_stale, group, is_starting))
 
     async def _feed(self, call: IncomingCall) -> bytes:
         """Serve one follower's stream: decide where it starts, and then keep it going."""
@@ -396,15 +397,15 @@ class StateStreamer:
 
         # The voters of an epoch that has just ended still form a majority for a moment, so the
         # barrier doesn't rule out that the follower is the one with the newer timeline.
-        ours = InitialCluster(cluster, state_machines.epoch)
-        if follower.epoch > state_machines.epoch and self._in_later_epoch(ours):
+        ours = InitialCluster(cluster, state_machines.log_epoch)
+        if follower.epoch > ours.epoch and self._in_later_epoch(ours):
             raise UnavailableError("this member has yet to join the client's cluster epoch")
         forked_at = first_replaced(state_machines.leader_periods, follower.leader_period)
         return FeedTimelineReplaced(cluster, state_machines.epoch, forked_at)
 
     def _includes(self, state_machines: CompositeStateMachine, follow: FeedRequest) -> bool:
         """Return whether this member has applied the same entries as a follower, if not more."""
-        if (follow.cluster, follow.epoch) != (self._local.cluster_id, state_machines.epoch):
+        if (follow.cluster, follow.epoch) != (self._local.cluster_id, state_machines.log_epoch):
             return False
         # A follower that predates all known periods is merely far behind, and gets a snapshot.
         period = leader_period_at(state_machines.leader_periods, follow.index)
@@ -452,10 +453,9 @@ class StateStreamer:
         self, group: MemberGroup, position: Index, leader: NodeId
     ) -> Iterator[tuple[FeedResponse, Index]]:
         """Yield the messages after `position`, each paired with the resulting stream position."""
-        log = group.consensus.raft.log
-        if position == NO_POSITION or position + 1 < log.first_index:
-            # The requested entries are no longer in memory, so send a snapshot instead.
-            snapshot = self._snapshot_after(position, group.state_machines, log.first_index)
+        first = _first_to_stream(group)
+        if position == NO_POSITION or position + 1 < first:
+            snapshot = self._snapshot_after(position, group.state_machines, first)
             for chunk in self._chunks(snapshot):
                 yield chunk, snapshot.index if chunk.is_last else position
             yield FeedEntries(leader, ()), snapshot.index
@@ -474,7 +474,7 @@ class StateStreamer:
         if term is None:
             raise UnavailableError("this member is waiting for a newer snapshot from the leader")
         mark = SnapshotMark(
-            state_machines.applied, term, state_machines.configuration, state_machines.time
+            state_machines.applied, term, state_machines.configuration, state_machines.entry_time
         )
         return self._chunks(_SharedSnapshot(state_machines, state_machines.snapshot()), mark)
 
@@ -531,13 +531,22 @@ class StateStreamer:
         snapshot = None if self._latest_snapshot is None else self._latest_snapshot()
         if (
             snapshot is None
-            or snapshot.epoch != state_machines.epoch
+            or snapshot.epoch != state_machines.log_epoch
             or snapshot.index < max(position, first - 1)
         ):
             chunks = state_machines.snapshot(self._members_only, hides_results=True)
             snapshot = _SharedSnapshot(state_machines, chunks)
             self._latest_snapshot = ref(snapshot)
         return snapshot
+
+
+def _first_to_stream(group: MemberGroup) -> Index:
+    """Return the first entry that a follower can be sent. It needs a snapshot for earlier ones.
+
+    They are either no longer in memory, or include a restore, which takes the members' upload.
+    """
+    after_restore = Index(group.state_machines.last_restore.index + 1)
+    return max(group.consensus.raft.log.first_index, after_restore)
 
 
 async def _send_and_end(chunks: Iterator[FeedSnapshotChunk], results: ItemSender) -> None:

@@ -480,7 +480,7 @@ class RaftDriver:
             return
         # Cache the encoding, because followers are often sent identical messages.
         if message != self._last_message:
-            self._last_frame = pack_for_epoch(self._state_machines.epoch, encode(message))
+            self._last_frame = pack_for_epoch(self._state_machines.log_epoch, encode(message))
             self._last_message = message
         if not self._send(node_id, Channel.RAFT, self._last_frame):
             self.inbox.post(PeerUnreachable(node_id))
@@ -504,6 +504,12 @@ class RaftDriver:
                 self.requests.record_result((outcome.session, outcome.sequence), outcome.result)
             for state_machine, event in outcome.events:
                 self._on_event(state_machine, event)
+
+            if self._state_machines.last_restore.index == entry.index:
+                # The features' leader duties, such as reading the clocks and removing consumers
+                # without a session, begin with a term. The restored state needs them all again.
+                self.raft.renew_term(self._clock.now())
+                self._schedule_turn()
 
             if self._state_machines.cluster_version > CLUSTER_VERSION:
                 # This release could misread the following entries, so the member stops here.

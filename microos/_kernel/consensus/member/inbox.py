@@ -55,7 +55,7 @@ class RaftInbox:
                 the leader may append.
         """
         epoch, data = unpack_epoch(body)
-        if epoch != self._state_machines.epoch:
+        if epoch != self._state_machines.log_epoch:
             return
         message = decode_message(data)
         if sender not in self._heard:

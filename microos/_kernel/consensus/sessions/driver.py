@@ -546,7 +546,9 @@ class SessionManager:
         """Process an event from the system state machine."""
         if isinstance(event, StateMachineRestored):
             sessions = self._state_machines.sessions()
-            self._lose(lambda each: each not in sessions)
+            last_restore = self._state_machines.last_restore
+            # What we hold in a session from before a restore may not exist in the restored state.
+            self._lose(lambda each: each not in sessions or last_restore.predates(each))
             return
         self.expiry.on_event(event)
         if isinstance(event, SessionEnded):

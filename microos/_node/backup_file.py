@@ -1,0 +1,155 @@
+"""The format of a backup, which `backup.py` writes and `restore.py` reads.
+
+The file uses the checksummed snapshot format (`_kernel/storage/snapshot.py`). Its first chunk is a
+`BackupHeader`, followed by the state machines' chunks and then any `EventFile`s.
+
+Whoever writes a backup chooses the accounts of the cluster that restores it, so a cluster with a
+secret only accepts a file that one of its secrets authenticates, unless the operator overrides that
+check.
+"""
+
+from collections.abc import Collection
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.security.keyring import DecryptionError, Keyring
+from microos._kernel.storage.files import require_readable_format
+from microos._kernel.storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
+from microos._peering.state_machine import PeeringStateMachine
+from microos.auth._state_machine import AuthStateMachine
+from microos.config._state_machine import ConfigStateMachine
+from microos.discovery._state_machine import RegistryStateMachine
+from microos.event._groups.state_machine import GroupStateMachine
+from microos.event._log.state_machine import EventStateMachine
+from microos.kv._durable.state_machine import DurableNames, DurableStateMachine
+from microos.raft.entry import SnapshotMark
+from microos.raft.state_machine import StateMachine
+from microos.task._audit import TaskAuditStateMachine
+from microos.task._state_machine import TaskStateMachine
+
+_ON_EVERY_NODE = (
+    ConfigStateMachine,
+    AuthStateMachine,
+    RegistryStateMachine,
+    PeeringStateMachine,
+    TaskAuditStateMachine,
+)
+ON_EVERY_NODE = tuple(each.number for each in _ON_EVERY_NODE)
+"""The state machines that every backup has, because even a client can supply them."""
+
+BUCKET_STATE_MACHINES = (DurableStateMachine.number, DurableNames.number)
+
+_DESCRIPTIONS = {
+    EventStateMachine.number: "the events, dead letters and consumer offsets",
+    TaskStateMachine.number: "the tasks, schedules and delayed events",
+    DurableStateMachine.number: "the durable buckets",
+}
+
+_CONTEXT = ("backup",)
+
+_OVERRIDE = (
+    "if you are certain that nobody has replaced the file, pass --allow-unauthenticated "
+    "(allow_unauthenticated=True)"
+)
+_PROBLEMS = {
+    "plain": f"the file is not encrypted, so anyone could have written it; {_OVERRIDE}",
+    "forged": "the file is corrupt, has been tampered with, or belongs to a cluster with another "
+    "label; use a different backup, or start the nodes with the original label",
+    "unknown_key": "the file is corrupt or was encrypted with a different secret; start the nodes "
+    "with the secret and label that the cluster had when the backup was taken",
+    "encrypted": "the file is encrypted or corrupt; start the nodes with the secret and cluster "
+    "label that were used to create the backup",
+}
+"""Explains each reason for which a backup can fail authentication."""
+
+
+class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The first chunk of a backup."""
+
+    epoch: Annotated[int, msgspec.Meta(ge=1, lt=(1 << 25) - 1)]
+    """The cluster epoch in which the backup was taken."""
+    state: Annotated[int, msgspec.Meta(ge=0)]
+    """The number of state machine chunks. The remaining chunks are event files."""
+    format: int = 0
+    """The format version, which backups share with data directories. It is 0 if unknown."""
+    cluster_id: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
+    """The ID of the cluster that was backed up, in hexadecimal. Format 5 didn't record it."""
+    lacks: tuple[str, ...] | None = None
+    """What an incomplete backup lacks, and why. Format 6 and earlier don't record it."""
+
+
+class EventFile(msgspec.Struct, frozen=True, array_like=True):
+    """A closed chunk of the event log that the backed-up state refers to."""
+
+    name: str
+    data: bytes
+
+
+class BackupFile(msgspec.Struct, frozen=True):
+    """The contents of a backup."""
+
+    mark: SnapshotMark
+    header: BackupHeader
+    chunks: list[bytes]
+    """The snapshot of the state machines."""
+    files: dict[str, bytes]
+    """The contents of each `EventFile`, by its name."""
+
+
+_decode_header: Decoder[BackupHeader] = Decoder(BackupHeader)
+_decode_file: Decoder[EventFile] = Decoder(EventFile)
+
+
+def empty_state() -> list[StateMachine]:
+    """Return a new instance of each state machine that a backup may contain."""
+    return [
+        *(each() for each in _ON_EVERY_NODE),
+        DurableStateMachine(),
+        DurableNames(),
+        TaskStateMachine(),
+        EventStateMachine(),
+        GroupStateMachine(),
+    ]
+
+
+def describe_missing(numbers: Collection[int]) -> tuple[str, ...]:
+    """Describe the data that a backup lacks if it only has these state machines."""
+    return tuple(what for number, what in _DESCRIPTIONS.items() if number not in numbers)
+
+
+def encode_backup(file: BackupFile, keyring: Keyring | None, nonce: bytes) -> bytes:
+    """Return a backup's bytes, which are encrypted if the cluster has a secret."""
+    files = [encode(EventFile(name, data)) for name, data in file.files.items()]
+    data = encode_snapshot(file.mark, [encode(file.header), *file.chunks, *files])
+    return data if keyring is None else keyring.encrypt_value(data, nonce, _CONTEXT)
+
+
+def decode_backup(data: bytes, keyring: Keyring | None, allow_unauthenticated: bool) -> BackupFile:
+    """Authenticate and decode a backup.
+
+    Raises:
+        StorageError, RemoteProtocolError: If this cluster can't or mustn't restore it.
+    """
+    if data.startswith(MAGIC):
+        if keyring is not None and not allow_unauthenticated:
+            raise DecryptionError(_PROBLEMS["plain"])
+    elif keyring is None:
+        raise DecryptionError(_PROBLEMS["encrypted"])
+    else:
+        try:
+            data = keyring.decrypt_value(data, _CONTEXT)
+        except DecryptionError as error:
+            raise DecryptionError(_PROBLEMS[error.reason]) from error
+    mark, (first, *chunks) = decode_snapshot(data, "the backup")
+    header = _decode_header(first)
+    require_readable_format(
+        header.format,
+        "the file",
+        remedy="restore it with the release that created it, upgrade that cluster one minor "
+        "version at a time, and take a new backup",
+    )
+    files = {each.name: each.data for each in map(_decode_file, chunks[header.state :])}
+    return BackupFile(mark, header, chunks[: header.state], files)

@@ -1,0 +1,265 @@
+"""The restorer's side of a restore. `raft/restore.py` has the protocol, and says why it is safe.
+
+    file ─▶ authenticate ─▶ adapt to this cluster ─▶ upload ─▶ pause writes ─▶ replace the state
+
+Everything that is specific to a feature happens here, on copies of the state machines. The log only
+records the result, so the members have nothing to decide, and replay it the same way forever.
+
+Only the last step changes any data. A failure before it has had no effect, whatever became of the
+command that failed, so we start over for as long as there is time.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+
+from microos._base import limits
+from microos._base.encoding.codec import Decoder, encode
+from microos._base.security.keyring import DecryptionError
+from microos._base.telemetry.log_record import log_event
+from microos._base.types import Index, NodeId
+from microos._kernel.consensus.feed.protocol import FREE_SPACE
+from microos._kernel.kernel import Kernel
+from microos._kernel.storage.files import without_advice
+from microos._node.backup_file import BackupFile, decode_backup, describe_missing, empty_state
+from microos._peering.state_machine import Peering, PeeringStateMachine
+from microos.errors import (
+    LimitError,
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    RemoteProtocolError,
+    StorageError,
+    UnavailableError,
+    UncertainError,
+)
+from microos.event._log.state_machine import EventStateMachine
+from microos.raft.composite import SYSTEM, CompositeStateMachine
+from microos.raft.configuration import voters
+from microos.raft.entry import CommandStamp
+from microos.raft.quorum import failure_tolerance
+from microos.raft.restore import (
+    BeginUpload,
+    DropUpload,
+    Replacement,
+    UploadPiece,
+    UploadStateMachine,
+)
+from microos.raft.sessions import EntryResult, PauseWrites, RestoreBackup, decode_system_result
+from microos.raft.state_machine import CommandRejected
+
+if TYPE_CHECKING:
+    from microos._node.features import Features
+
+PIECE_BYTES = 512 * limits.KIB
+"""The size of one command. They go one at a time, so that other writes aren't held up."""
+
+COPIES_ON_DISK = 3
+"""A backup is in the Raft log's entries, in a snapshot, and in the one that replaces that."""
+
+FREE_SPACE_TIMEOUT = 1.0
+
+RETRY_DELAY = 0.5
+
+_decode_float: Decoder[float] = Decoder(float)
+
+
+async def restore(
+    features: Features, data: bytes, *, allow_unauthenticated: bool, timeout: float
+) -> tuple[str, ...]:
+    """Replace the cluster's data, and return what the backup lacks. See `Node.restore`."""
+    kernel = features.kernel
+    clock = kernel.runtime.clock
+    deadline = clock.now() + timeout
+    try:
+        decode = partial(decode_backup, data, kernel.keyring, allow_unauthenticated)
+        file: BackupFile = await kernel.runtime.work(decode)
+
+        await kernel.log.barrier(timeout=deadline - clock.now())
+        ends_epoch = (await kernel.log.wait_joined(deadline)).state_machines.epoch
+        adapt = partial(
+            _adapt,
+            file,
+            # New fencing tokens must also exceed those of the cluster that was backed up.
+            epoch=max(ends_epoch, file.header.epoch) + 1,
+            source=file.header.cluster_id or _guess_cluster_id(kernel, file),
+            running=dict(features.peering.state_machine.peerings),
+        )
+        numbers, upload = await kernel.runtime.work(adapt)
+    except (StorageError, RemoteProtocolError) as error:
+        # The snapshot decoder's own advice is meant for a member's snapshots.
+        is_corrupt = error.reason == "damaged"
+        problem = "the file is corrupt; use a different backup" if is_corrupt else str(error)
+        rejections = features.auth_driver.issuer.rejections
+        rejections.record("reject backup", "restore", without_advice(problem))
+        raise RejectedError(
+            f"the backup cannot be restored; nothing was changed: {problem}",
+            reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",
+        ) from error
+    lacks = describe_missing(numbers) if file.header.lacks is None else file.header.lacks
+    del file, decode, adapt
+
+    await kernel.log.require_data_dirs("the backup's data", deadline - clock.now())
+    await _Restorer(kernel, upload, numbers, ends_epoch, deadline).run()
+    if lacks:
+        log_event(kernel.telemetry.emit, "warning", "node.restore_incomplete", lacks=lacks)
+
+    # The restore has happened. Waiting for the election that follows it only spares the caller's
+    # next request from doing so.
+    with suppress(MicroosError):
+        await kernel.log.barrier(timeout=deadline - clock.now())
+    return lacks
+
+
+def _guess_cluster_id(kernel: Kernel, file: BackupFile) -> str:
+    """Return our own ID if a backup of format 5 lists one of our members, and otherwise nothing."""
+    is_ours = set(file.mark.configuration.members()) & set(kernel.log.configuration.members())
+    return kernel.local.cluster_id.hex() if is_ours else ""
+
+
+def _adapt(
+    file: BackupFile, *, epoch: int, source: str, running: dict[str, Peering]
+) -> tuple[tuple[int, ...], bytes]:
+    """Return the numbers of a backup's state machines, and the encoded `Replacement` for them.
+
+    Args:
+        epoch: The epoch that the restore begins.
+        source: The ID of the cluster that was backed up.
+        running: The peerings that this cluster has now.
+
+    Raises:
+        RemoteProtocolError: If the state can't be loaded.
+    """
+    mark = file.mark
+    copies = empty_state()
+    state = CompositeStateMachine(epoch, copies)
+    numbers = state.replace(file.chunks)
+    for copy in copies:
+        if isinstance(copy, PeeringStateMachine):
+            copy.pause_all_except(running)
+        elif isinstance(copy, EventStateMachine):
+            # The events in a backup of format 5 age by log time, which is about to become ours.
+            copy.ensure_clock(CommandStamp(file.header.epoch, mark.index, mark.term, mark.time))
+            provenance = copy.provenance
+            copy.provenance = provenance.after_restore(source, file.header.epoch, copy.last, epoch)
+    return numbers, encode(Replacement(epoch, mark.time, state.snapshot_only(numbers), file.files))
+
+
+class _Restorer:
+    """Submits the commands of one restore."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        upload: bytes,
+        numbers: tuple[int, ...],
+        ends_epoch: int,
+        deadline: float,
+    ) -> None:
+        self._kernel = kernel
+        self._clock = kernel.runtime.clock
+        self._upload = upload
+        self._numbers = numbers
+        self._ends_epoch = ends_epoch
+        self._deadline = deadline
+
+    async def run(self) -> None:
+        while True:
+            try:
+                return await self._attempt()
+            except (UnavailableError, LimitError) as error:
+                # A full disk raises `LimitError`, and may have room again in a moment.
+                is_final = isinstance(error, LimitError) and error.reason != "quota"
+                if is_final or self._clock.now() + RETRY_DELAY >= self._deadline:
+                    raise type(error)(
+                        f"the backup was not restored, and nothing was changed: {error}",
+                        reason=error.reason,
+                    ) from error
+            await self._clock.sleep(RETRY_DELAY)
+
+    async def _attempt(self) -> None:
+        await self._require_space()
+        # Each attempt has its own ID, so that a piece that was held up can't end up in the next.
+        upload_id = int.from_bytes(self._kernel.runtime.entropy(7))
+        try:
+            paused_at = await self._prepare(upload_id)
+            try:
+                await self._submit(RestoreBackup(upload_id, self._ends_epoch, paused_at))
+            except UncertainError as error:
+                raise UncertainError(
+                    f"the backup may or may not have been restored: {error}; no write that is "
+                    "acknowledged from now on will be lost, so check the data, and restore again "
+                    "if need be",
+                    reason=error.reason,
+                ) from error
+        except BaseException:
+            # Our session would keep the upload for as long as this node runs.
+            self._kernel.tasks.spawn(partial(_drop_upload, self._kernel, upload_id))
+            raise
+
+    async def _prepare(self, upload_id: int) -> Index:
+        """Upload the backup and pause the writes, and return the index of that pause."""
+        execute = partial(self._kernel.log.execute, UploadStateMachine)
+        try:
+            await execute(BeginUpload(upload_id, self._ends_epoch), timeout=self._time_left())
+            for start in range(0, len(self._upload), PIECE_BYTES):
+                data = self._upload[start : start + PIECE_BYTES]
+                piece = UploadPiece(upload_id, self._ends_epoch, data)
+                await execute(piece, timeout=self._time_left())
+            return await self._submit(PauseWrites(self._numbers))
+        except UncertainError as error:
+            raise NoQuorumError(str(error)) from error
+
+    async def _submit(self, command: PauseWrites | RestoreBackup) -> Index:
+        data = await self._kernel.log.submit(SYSTEM, encode(command), timeout=self._time_left())
+        result = decode_system_result(data)
+        if isinstance(result, CommandRejected):
+            raise result.to_error()
+        assert isinstance(result, EntryResult)
+        return result.index
+
+    def _time_left(self) -> float:
+        return max(0.0, self._deadline - self._clock.now())
+
+    async def _require_space(self) -> None:
+        """Raise `LimitError` if the upload would fill the disks of too many voters.
+
+        The cluster could then commit nothing, not even the command that discards the upload.
+        """
+        kernel = self._kernel
+        needed = COPIES_ON_DISK * len(self._upload)
+        deadline = min(self._deadline, self._clock.now() + FREE_SPACE_TIMEOUT)
+        short: set[NodeId] = set()
+
+        async def ask(voter_id: NodeId) -> None:
+            with suppress(MicroosError):  # If too many are silent, the upload says so.
+                reply = await kernel.calls.attempt(voter_id, FREE_SPACE, b"", deadline)
+                if _decode_float(reply.body) < needed:
+                    short.add(voter_id)
+
+        configuration = kernel.log.configuration
+        async with trio.open_nursery() as nursery:
+            for voter_id in voters(configuration):
+                nursery.start_soon(ask, voter_id)
+        if short and failure_tolerance(configuration, set(voters(configuration)) - short) < 0:
+            names = ", ".join(sorted(map(kernel.members.address_book.name_of, short)))
+            raise LimitError(
+                f"it takes {needed / limits.MIB:.1f} MiB of free disk space on most voters; free "
+                f"up space on {names}",
+                reason="quota",
+            )
+
+
+async def _drop_upload(kernel: Kernel, upload_id: int) -> None:
+    """Discard an upload. If we can't for a whole TTL, our session ends, which does so too."""
+    clock = kernel.runtime.clock
+    deadline = clock.now() + kernel.settings.sync.command_ttl
+    while (timeout := deadline - clock.now()) > 0:
+        with suppress(MicroosError):
+            await kernel.log.execute(UploadStateMachine, DropUpload(upload_id), timeout=timeout)
+            return
+        await clock.sleep(RETRY_DELAY)
