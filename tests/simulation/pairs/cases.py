@@ -126,8 +126,9 @@ def run(
         layouts["us"] = (1, *release(1).SERVICES)
     # These are the presets that real nodes choose.
     settings = microos.Settings.local() if members == 1 else microos.Settings.lan()
-    for name in case:
-        settings = settings.replace(**SETTINGS.get(name, {}))
+    for name, changes in SETTINGS.items():
+        if name in case:
+            settings = settings.replace(**changes)
     problems: list[Problem] = []
 
     @microos.testing.clusters(

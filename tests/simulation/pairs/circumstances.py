@@ -112,9 +112,13 @@ OLD_LIMITS = {
 SETTINGS: dict[str, dict[str, Any]] = {
     "old": {"task": {"quota": 1024 * KIB, "remembered_ids": 20}},
     "full_store": {"kv": {"memory": 1024 * KIB}},
-    "full_quota": {"kv": {"durable_quota": 1024 * KIB}, "task": {"quota": 1024 * KIB}},
+    "full_quota": {
+        "kv": {"durable_quota": 1024 * KIB},
+        # The ballast displaces all results, whose IDs wouldn't fit an old cluster's tiny table.
+        "task": {"quota": 1024 * KIB, "remembered_ids": 2000},
+    },
 }
-"""The only settings that differ from the defaults. Each makes a limit quick to reach."""
+"""The only settings that differ from the defaults, to make limits quick to reach. Later ones win."""
 
 
 @setup

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import inf
-from typing import Any
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ from tests.simulation.pairs.circumstances import EVENTS, Circumstance, World, po
 from tests.simulation.pairs.sites import release
 from tests.support.pairs import shop
 from tests.support.pairs.books import Loss, now
+from tests.support.pairs.journal import writing
 from tests.support.pairs.records import prepare_for_restore
 
 pytestmark = pytest.mark.sim
@@ -66,34 +68,32 @@ async def fail_inside_microos(world: World) -> None:
         await asyncio.sleep(5.0)
 
 
-async def _misreport(owner: type, method: str, error: Exception) -> None:
-    """For a while, let each key's or task's first write succeed, and raise an error anyway."""
-    original = getattr(owner, method)
-    failed: set[str] = set()
+async def _misreport(record: str) -> None:
+    """For a while, let each first write to a record succeed, and then claim that it hasn't."""
+    refused: set[str] = set()
 
-    async def write(self: object, *arguments: Any, **options: Any) -> Any:
-        result = await original(self, *arguments, **options)
-        if (key := repr(arguments)) not in failed:
-            failed.add(key)
-            raise error
-        return result
+    @contextmanager
+    def misreporting(name: str, id: str) -> Iterator[None]:
+        with writing(name, id):
+            yield
+            if name == record and id not in refused:
+                refused.add(id)
+                raise microos.NoQuorumError("nothing was changed")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(owner, method, write)
+        patch.setattr(release(1), "writing", misreporting)
         await asyncio.sleep(7.0)
 
 
 async def refuse_a_stored_item(world: World) -> None:
     """The visitor gets a `RemoteError`, which may mean anything."""
-    carts = type(world.eu.any_member().kv.bucket("carts", list[str], durable=True))
     with world.eu.outage():
-        await _misreport(carts, "update", microos.NoQuorumError("nothing was changed"))
+        await _misreport("carts")
 
 
 async def refuse_an_enqueued_task(world: World) -> None:
     """No visitor is involved, and the handler's next attempt puts the records right."""
-    tasks = type(world.eu.any_member().tasks)
-    await _misreport(tasks, "enqueue", microos.NoQuorumError("nothing was changed"))
+    await _misreport("checkouts")
 
 
 async def lose_what_only_the_handler_knows(world: World) -> None:
