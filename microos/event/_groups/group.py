@@ -13,6 +13,7 @@ from microos.event._groups.offsets import (
     TopicOffsets,
     handled_test,
     has_passed,
+    lowest_offset,
     rewound,
     uncovered,
     with_added,
@@ -147,6 +148,15 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
             return saved.covers(decode_record(stored.record).topic, stored.position, stored.key)
 
         return is_covered
+
+    def lowest_saved(self) -> int:
+        """Return a position up to which the topics that it had or expects have nothing to do."""
+        offsets = [each for entry in self.saved for each in entry.progress]
+        return min(map(lowest_offset, offsets), default=0)
+
+    def added_patterns(self) -> tuple[str, ...]:
+        """Return the patterns whose events wait for a release that stands by."""
+        return tuple(dict.fromkeys(uncovered(self.wanted_patterns(), by=self.patterns)))
 
     def wanted_patterns(self) -> tuple[str, ...]:
         """Return the group's patterns, and those of the releases that stand by."""

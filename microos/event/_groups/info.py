@@ -36,6 +36,8 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """When the oldest unhandled event was published, as Unix time, or 0 if there is none."""
     ejected: tuple[str, ...] = ()
     """The node name of each consumer that gets no events because it keeps failing."""
+    added_patterns: tuple[str, ...] = ()
+    """The patterns that a new release adds. Their events wait for the old consumers to stop."""
     idle: float = 0.0
     """Seconds for which the cluster has run while the group had no consumer, or 0 if it has one.
 

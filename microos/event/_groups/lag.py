@@ -7,9 +7,12 @@ from math import inf
 from typing import NamedTuple
 
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
+from microos.event._groups.failures import FailuresSnapshot, GroupFailures
 from microos.event._groups.group import ConsumerGroup
+from microos.event._groups.holds import Hold
 from microos.event._groups.offsets import TopicOffsets
 from microos.event._groups.state_machine import GroupStateMachine
+from microos.event._log.chunk import EventFilter
 from microos.event._reader import PageIterator, StoreReads
 from microos.event._record import StoredEvent, decode_record
 from microos.event._store import EventBroker, suppress_gap
@@ -103,17 +106,20 @@ class LagMeter:
         The scan stops after the page with which the count reaches `limit`.
         """
         is_handled = group.progress()
-        is_done = group.saved_test()
+        hold = Hold(name, group, GroupFailures(FailuresSnapshot()))  # Dead letters aren't lag.
         saved = group.saved  # The topics may change during the scan.
-        pages = PageIterator(self._reads, group.event_filter(), after)
+
+        def is_unhandled(stored: StoredEvent) -> bool:
+            if not saved:  # The offsets apply to all of its topics, so we needn't decode the event.
+                return not is_handled(stored.position, stored.key)
+            return hold.is_unhandled(decode_record(stored.record).topic, stored)
+
+        event_filter = EventFilter(group.wanted_patterns(), platform_after=group.platform_after)
+        pages = PageIterator(self._reads, event_filter, after)
         total = 0
         oldest: StoredEvent | None = None
         async for page in pages:
-            unhandled = [
-                stored
-                for stored in page
-                if not (is_handled(stored.position, stored.key) or is_done(stored))
-            ]
+            unhandled = list(filter(is_unhandled, page))
             total += len(unhandled)
             if oldest is None and unhandled:
                 oldest = unhandled[0]
@@ -130,6 +136,8 @@ class LagMeter:
         for partition in group.partitions:
             offsets.append(partition.progress.position)
             offsets += [position for _, position in partition.progress.lagging]
+        if group.standbys:
+            offsets.append(group.lowest_saved())
         # The offsets of idle partitions are rarely committed, so resume where the last scan ended,
         # unless the group has since been recreated or has changed its topics.
         scan = self._handled_until.get(name)

@@ -63,6 +63,7 @@ from microos._kernel.consensus.sessions.session import NodeSession
 from microos.discovery._eligibility import Standing
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
 from microos.event._groups.attempts import Attempt, EventPusher
+from microos.event._groups.backlog import log_left_behind, log_new_group
 from microos.event._groups.commands import (
     Command,
     CommitOffsets,
@@ -76,8 +77,6 @@ from microos.event._groups.commands import (
 from microos.event._groups.delivery import ConsumerCore
 from microos.event._groups.dispatcher import Dispatcher, shorten_error
 from microos.event._groups.fitness import FitnessTracker
-from microos.event._groups.group import ConsumerGroup
-from microos.event._groups.offsets import lowest_offset
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._groups.subscriber import (
     COMMIT_INTERVAL,
@@ -92,7 +91,7 @@ from microos.event._log.follower import next_page
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import PARTITIONS, StoredEvent, decode_record
 from microos.event._store import EVICTED
-from microos.event._topic import PLATFORM_PREFIX, DurableSubscription, matches_any
+from microos.event._topic import PLATFORM_PREFIX, DurableSubscription
 
 
 class _LostMembership(NamedTuple):
@@ -262,9 +261,7 @@ class LogConsumer(GroupConsumer):
 
     async def _join(self, session: NodeSession) -> None:
         """Join the group, creating it if it doesn't exist."""
-        name = self.declared.group
         join = await self._join_command()
-        end = join.end or 0
         self._reported_fitness = join.fitness
         joined = await self._submit(session, join)
         self._log_replaced_group(joined)
@@ -274,16 +271,21 @@ class LogConsumer(GroupConsumer):
             return  # The session has ended, or this node stalled and is leaving the group.
         self._filter = group.event_filter()
         self._is_done = group.saved_test() if group.saved else None
+
+        spawn = self._kernel.tasks.spawn
+        subject = self._kernel, self._store, self.declared.group
         if joined.has_created:
-            self._kernel.tasks.spawn(partial(self._log_new_group, join.position, end))
+            spawn(partial(log_new_group, *subject, self._filter, join.position, join.end or 0))
         if joined.removed_patterns:
-            self._kernel.tasks.spawn(partial(self._log_left_behind, group, joined, end))
+            spawn(partial(log_left_behind, *subject, group, joined.removed_patterns))
         if joined.was_abandoned and group.loss.count:
-            advice = "the group had no consumer for a week, so it resumes with the retained events"
-            observe = self._kernel.runtime.observe
-            count = group.loss.count
             log_event(
-                observe, "warning", "event.events_expired", group=name, count=count, advice=advice
+                self._kernel.runtime.observe,
+                "warning",
+                "event.events_expired",
+                group=self.declared.group,
+                count=group.loss.count,
+                advice="the group had no consumer for a week, and resumes with the retained events",
             )
 
     async def reserve_group(self) -> None:
@@ -344,56 +346,6 @@ class LogConsumer(GroupConsumer):
                 group=joined.replaced,
                 by=self.declared.group,
             )
-
-    async def _log_new_group(self, after: int, end: int) -> None:
-        """Log that the group was created, with its number of events between two positions."""
-        log_event(
-            self._kernel.runtime.observe,
-            "info",
-            "event.group_created",
-            group=self.declared.group,
-            backlog=await self._count(self._filter, after, end, lambda _: True),
-        )
-
-    async def _log_left_behind(
-        self, group: ConsumerGroup, joined: GroupCommandApplied, end: int
-    ) -> None:
-        """Warn if the topics that this release has removed still had unhandled events."""
-        is_done = group.saved_test()
-        patterns = self.declared.patterns
-
-        def is_left(stored: StoredEvent) -> bool:
-            topic = decode_record(stored.record).topic
-            return not (is_done(stored) or matches_any(patterns, topic))
-
-        removed = EventFilter(joined.removed_patterns, platform_after=group.platform_after)
-        after = min(map(lowest_offset, group.saved[-1].progress))
-        if count := await self._count(removed, after, end, is_left):
-            log_event(
-                self._kernel.runtime.observe,
-                "warning",
-                "event.backlog_skipped",
-                group=self.declared.group,
-                topics=", ".join(joined.removed_patterns),
-                count=count,
-                advice="the handler no longer has these topics; add them again to get the events",
-            )
-
-    async def _count(
-        self, event_filter: EventFilter, after: int, end: int, test: Callable[[StoredEvent], bool]
-    ) -> int:
-        """Count the events between two positions that pass a test, as far as they can be read."""
-        count = 0
-        while after < end:
-            try:
-                page = await next_page(self._store, self._clock, after, event_filter, wait=0.0)
-            except MicroosError:
-                break
-            count += sum(stored.position <= end and test(stored) for stored in page.events)
-            if page.position <= after:
-                break
-            after = page.position
-        return count
 
     def _on_rejected(self, error: RejectedError) -> None:
         """Keep the node from saying that it is ready and serving, while nobody gets its events."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -23,12 +24,14 @@ from microos.discovery._eligibility import Eligibility
 from microos.errors import (
     MicroosError,
 )
+from microos.event._groups.backlog import log_left_behind
 from microos.event._groups.commands import CheckHolds, RecordLoss, RemoveConsumers
 from microos.event._groups.state_machine import (
     CHECK_INTERVAL,
     GroupChanged,
     GroupStateMachine,
     HoldEnded,
+    StandbyEnded,
 )
 from microos.event._groups.subscriber import RETRY_DELAY, TIMEOUT, ConsumerContext, GroupConsumer
 from microos.event._log.chunk import EventChunk
@@ -104,6 +107,11 @@ class ConsumerGroups:
     def _on_event(self, event: object) -> None:
         if isinstance(event, GroupChanged) and event.group not in self.state_machine.groups:
             self._expired_counter._remove(event.group)
+        if isinstance(event, StandbyEnded) and self._is_checking:
+            group = self.state_machine.groups.get(event.group)
+            if group is not None:
+                subject = self.kernel, self.store, event.group, group
+                self.kernel.tasks.spawn(partial(log_left_behind, *subject, event.patterns))
         if isinstance(event, HoldEnded) and self._is_checking:
             log_event(
                 self.kernel.runtime.observe,

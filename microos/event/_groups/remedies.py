@@ -266,6 +266,7 @@ class EventFailures:
                 dead_letters=self._state_machine.failures[name].count(first),
                 service=group.service,
                 ejected=group.ejected_nodes(),
+                added_patterns=group.added_patterns(),
                 idle=self._state_machine.idle_time(group) / 1e6,
                 is_holding=group.hold != "ended",
                 lost=group.loss.count,

@@ -103,6 +103,13 @@ class HoldEnded(msgspec.Struct, frozen=True):
     group: str
 
 
+class StandbyEnded(msgspec.Struct, frozen=True):
+    """A release that stood by has been rolled back, and no other has these patterns."""
+
+    group: str
+    patterns: tuple[str, ...]
+
+
 class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[str, ConsumerGroup] = {}
     failures: dict[str, FailuresSnapshot] = {}
@@ -258,8 +265,10 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                     standby.missed_checks += 1
                 waiting = [each for each in group.standbys if each.missed_checks <= STANDBY_CHECKS]
                 if len(waiting) < len(group.standbys):
+                    before = group.added_patterns()
                     group.standbys = waiting
-                    events.append(GroupChanged(name))
+                    removed = uncovered(before, by=group.wanted_patterns())
+                    events += [StandbyEnded(name, removed), GroupChanged(name)]
             if group.hold != "ended" and self.idle_time(group) >= ABANDONED_AFTER:
                 group.hold = "ended"
                 events += [HoldEnded(name), GroupChanged(name)]

@@ -106,6 +106,30 @@ def test_a_topic_resumes_after_rollbacks_without_a_gap_or_a_repetition() -> None
 
 
 @pytest.mark.slow
+def test_the_events_that_wait_for_a_release_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos.event._groups.node_groups.CHECK_INTERVAL", 5.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        mailer = Mailer(cluster)
+        await mailer.start(1, "a")
+        await mailer.start(2, "a", "b")
+        await mailer.publish("canary", "b", "a")
+        await cluster.sleep(60.0)
+        (group,) = await cluster[0].events.groups()
+        assert (group.added_patterns, group.lag) == (("b",), 1)
+
+        await cluster.stop(2)
+        await cluster.sleep(60.0)
+
+        await mailer.expect("a canary")
+        (line,) = cluster.logged("event.backlog_skipped")
+        assert (line.fields["topics"], line.fields["count"]) == ("b", 1)
+
+    run_cluster(scenario, 3, first=1, seeds=1, settings=SETTINGS)
+
+
+@pytest.mark.slow
 def test_an_added_topic_includes_what_was_published_since_the_old_release_stopped() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
