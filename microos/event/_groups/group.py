@@ -19,9 +19,8 @@ from microos.event._groups.offsets import (
     with_added,
     with_former,
 )
-from microos.event._log.chunk import ALL_PARTITIONS, EventChunk, EventFilter
+from microos.event._log.chunk import ALL_PARTITIONS, EventFilter
 from microos.event._record import StoredEvent, decode_record
-from microos.event._topic import is_broker_topic, matches_any
 
 ABANDONED_AFTER = 7 * 86_400 * 1_000_000
 """Microseconds of running time without a consumer that end a group's hold. Kafka waits as long."""
@@ -114,20 +113,6 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
         return EventFilter(self.patterns, partitions, platform_after=self.platform_after)
 
-    def unhandled(self, chunk: EventChunk) -> int:
-        """Count the events in a chunk that this group hasn't handled. Cost: O(events)."""
-        _, last = chunk.bounds
-        behind = 0  # The bit mask of the partitions that may have unhandled events in the chunk.
-        for partition in self.partitions:
-            progress = partition.progress
-            if progress.pending or progress.lagging or progress.position < last:
-                behind |= 1 << progress.partition
-        if not behind:
-            return 0
-        is_handled = self.progress()
-        events = chunk.select(self.event_filter(behind), chunk.indexes(0))
-        return sum(1 for stored in events if not is_handled(stored.position, stored.key))
-
     def progress(self) -> Callable[[int, int], bool]:
         """Return a predicate that tests, by position and key hash, whether an offset covers it.
 
@@ -161,12 +146,6 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     def wanted_patterns(self) -> tuple[str, ...]:
         """Return the group's patterns, and those of the releases that stand by."""
         return (*self.patterns, *(pattern for each in self.standbys for pattern in each.patterns))
-
-    def refuses(self, topic: str) -> bool:
-        """Return whether new events on a topic are rejected while this group's share is full."""
-        is_application_topic = is_broker_topic(topic)  # Neither the platform's nor dead letters.
-        is_firm = self.hold == "firm" and is_application_topic
-        return is_firm and matches_any(self.wanted_patterns(), topic)
 
     def expect_topics(self, patterns: tuple[str, ...], end: int, now: int) -> bool:
         """Keep the events after position `end` for a release that has other topics.

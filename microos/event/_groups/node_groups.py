@@ -34,7 +34,6 @@ from microos.event._groups.state_machine import (
     StandbyEnded,
 )
 from microos.event._groups.subscriber import RETRY_DELAY, TIMEOUT, ConsumerContext, GroupConsumer
-from microos.event._log.chunk import EventChunk
 from microos.event._record import (
     EventRecord,
     StoredEvent,
@@ -222,19 +221,6 @@ class ConsumerGroups:
             "check the node's disk and network connectivity"
         )
         return self.kernel.readiness.reason() or reason or timed_out
-
-    async def expired(self, chunk: EventChunk) -> None:
-        """Report, for each group, the unhandled events in a chunk that retention has removed."""
-        for name, group in list(self.state_machine.groups.items()):
-            await trio.lowlevel.checkpoint()  # Counting can take up to 10 ms per group.
-            count = group.unhandled(chunk)
-            if count:
-                advice = (
-                    "add consumers or increase the retention period with `microos event retention`"
-                    if group.consumers
-                    else f"start a consumer, or run `microos event delete-group {name}`"
-                )
-                self.report_expired(name, count, advice)
 
     async def record_losses(self, dropped: Iterable[StoredEvent]) -> None:
         """Tell the groups which of their unfinished events the log is about to remove.

@@ -442,10 +442,10 @@ async def test_new_group_starts_with_the_retained_events() -> None:
 async def test_node_is_not_ready_before_its_subscribers_have_joined(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def fail(log: EventLog) -> int:
+    async def fail(log: EventLog, event_filter: EventFilter, *, limit: int) -> EventPage:
         raise UnavailableError("the store cannot be reached")
 
-    monkeypatch.setattr(EventLog, "end", fail)  # A consumer needs the log's end in order to join.
+    monkeypatch.setattr(EventLog, "search", fail)  # A consumer needs the log's bounds to join.
     mailer = Service("mailer")
 
     @mailer.on("order.*", group="mail", durable=True)

@@ -127,7 +127,7 @@ def test_a_group_holds_only_its_own_unhandled_events() -> None:
         ("microos.node.joined", {}, Claim.LOOSE),
     ],
 )
-def test_only_handlers_of_application_topics_cause_refusals(
+def test_only_handlers_of_application_topics_have_firm_claims(
     topic: str, fields: dict[str, Any], claim: Claim
 ) -> None:
     groups = Groups()
@@ -135,8 +135,6 @@ def test_only_handlers_of_application_topics_cause_refusals(
     groups.join(topic, **fields)
 
     assert groups.claim(event(1, topic)) is claim
-    assert groups.state.groups["g"].refuses(topic) == (claim is Claim.FIRM)
-    assert not groups.state.groups["g"].refuses("b")
 
 
 def test_a_hold_ends_after_a_week_of_running_time_and_spares_the_dead_letters() -> None:
@@ -154,7 +152,6 @@ def test_a_hold_ends_after_a_week_of_running_time_and_spares_the_dead_letters() 
 
     groups.wait(days=1)
     assert (groups.claim(event(3)), groups.claim(letter)) == (Claim.NONE, Claim.LOOSE)
-    assert not groups.state.groups["g"].refuses("a")
 
     assert groups.join("a").was_abandoned
     assert (groups.claim(event(3)), groups.claim(letter)) == (Claim.FIRM, Claim.FIRM)
@@ -261,7 +258,6 @@ def test_a_release_that_stands_by_holds_its_topics_until_it_is_rolled_back() -> 
     for _ in range(STANDBY_CHECKS):
         groups.wait(days=0.01)
     assert groups.claimed(event(6, "b")) == []
-    assert not groups.state.groups["g"].refuses("b")
 
 
 def test_a_group_with_dead_letters_is_not_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
