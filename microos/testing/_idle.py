@@ -128,13 +128,14 @@ async def _events(features: Features) -> _Work:
     parts = features.event_parts
     await features.kernel.log.barrier(timeout=TIMEOUT)
     end = await parts.store.end()
-    busy = [
-        f"consumer group {group.name!r}"
-        for group in await parts.all_groups()
-        if group.consumers
-        and group.lag
-        and (not group.failing or await _has_unblocked_event(parts, group.name))
-    ]
+    busy = []
+    for group in await parts.all_groups():
+        if not (group.consumers and group.lag):
+            continue
+        # The lag includes the events that wait for a retry, or for a release with more topics.
+        may_be_waiting = group.failing or group.added_patterns
+        if not may_be_waiting or await _has_unblocked_event(parts, group.name):
+            busy.append(f"consumer group {group.name!r}")
     return _Work(busy, progress=end)
 
 
@@ -145,13 +146,15 @@ async def _has_unblocked_event(parts: EventParts, name: str) -> bool:
     if group is None:
         return False
     is_handled = group.progress()
+    is_passed_over = group.saved_test()
     failing = state_machine.failing(name)
     blocked_keys = set()
     async for page in PageIterator(parts.reads, group.event_filter()):
         for stored in page:
             if stored.position in failing:
                 blocked_keys.add(stored.key)
-            elif stored.key not in blocked_keys and not is_handled(stored.position, stored.key):
+            is_done = is_handled(stored.position, stored.key) or is_passed_over(stored)
+            if not is_done and stored.key not in blocked_keys:
                 return True
     return False
 
