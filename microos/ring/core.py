@@ -939,7 +939,7 @@ class StoreCore:
             if write is not None and self.ring.resets[write.slot] > old_revision:
                 self.finish(write, NoQuorumError("the slot has been reset", reason="replicas"))
         # Restart the operations that were waiting for this ring, even if no slot has changed. A
-        # scan waits for any newer revision, such as that of the epoch that follows a restore.
+        # scan waits for any newer revision, such as that of the epoch that follows a recovery.
         for operation in list(self._operations.values()):
             awaited = operation.awaited_revision
             if awaited is not None and self.ring.revision >= awaited:

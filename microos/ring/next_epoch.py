@@ -96,7 +96,7 @@ def plan_epoch(
         if view.state == "left" or (has_restarted and owner.node_id not in members):
             exited.append(owner)
 
-    # A restore keeps the ring as its own node has it, but the old log goes on changing the ring
+    # A recovery keeps the ring as its own node has it, but the old log goes on changing the ring
     # until the other voters notice. Their replicas are then ahead of the new log, and never go back
     # to an older revision. They would turn our requests away, and never report on a migration that
     # they have seen end. So if the new log hasn't changed the ring yet, we propose an epoch even

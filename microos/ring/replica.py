@@ -195,7 +195,7 @@ class Replica:
             return slot in self.synced
         if ring.next(slot) and current != old.next(slot):
             # Within one epoch, a slot can't both settle on owners that we never saw as its next
-            # ones and migrate again. So a restore has undone a migration that we saw end
+            # ones and migrate again. So a recovery has undone a migration that we saw end
             # (`next_epoch.py`), and has brought back owners that lack the writes since.
             #
             # One of those that never saw the end still votes. If we missed a write too, the two of

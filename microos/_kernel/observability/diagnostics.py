@@ -10,7 +10,7 @@ class ClusterEstablished(msgspec.Struct, frozen=True):
 
     cluster: str
     epoch: int = 1
-    """Starts at 1, and increases each time the cluster is recovered or restored."""
+    """Starts at 1, and increases each time the cluster is recovered."""
 
 
 class NodeReady(msgspec.Struct, frozen=True):

@@ -144,13 +144,15 @@ def test_an_observer_preserves_the_config_when_all_log_replicas_are_lost() -> No
             cluster.crash(number)
         await cluster.wait_until(lambda: not cluster[observer].statistics().leader, 30.0)
 
-        saved = await cluster[observer].backup(stale=True)
+        with pytest.raises(microos.IncompleteBackupError, match="the tasks") as caught:
+            await cluster[observer].backup(stale=True)
         cluster.crash(observer)
         for number in range(3):
             cluster.restart(number, disk=False)
         await cluster.ready()
-        await cluster[cluster.leader()].restore(saved)
+        lacks = await cluster[cluster.leader()].restore(caught.value.data)
 
+        assert lacks == caught.value.lacks
         assert cluster[cluster.leader()].config.get("limits") == 7
 
     run_cluster(scenario, 3, settings=SETTINGS.replace(raft={"voters": 1}))

@@ -168,14 +168,11 @@ def test_a_backup_says_what_it_leaves_out(seed: int) -> None:
         await nodes.sleep(2.0)
 
         *_, complete = await nodes.ask(voter, "backup", events=True)
-        *_, observed = await nodes.ask(observer, "backup", stale=True)
+        *_, observed = await nodes.ask(observer, "backup")
 
-        assert complete["omissions"] == ["in-memory buckets and locks"]
-        assert [each.partition(";")[0] for each in observed["omissions"][1:]] == [
-            "events, dead letters and consumer offsets",
-            "tasks, schedules and delayed events",
-            "the durable buckets stock",
-        ]
+        assert complete == {"omissions": ["in-memory buckets and locks"], "lacks": []}
+        assert observed["lacks"] == []
+        assert observed["omissions"][1].startswith("events that no consumer group needs")
 
     scenario()
 
@@ -185,8 +182,6 @@ def test_a_backup_says_what_it_leaves_out(seed: int) -> None:
 def test_a_restore_does_not_strand_the_keys_that_are_changing_owners(
     joining: int, delay: float
 ) -> None:
-    """The old epoch goes on changing the ring until its voters notice the restore."""
-
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         values = {f"key {number}": number for number in range(20)}
@@ -261,7 +256,7 @@ def test_a_slow_restore_does_not_strand_the_keys_that_moved_meanwhile(meanwhile:
 
 @pytest.mark.parametrize("delay", [0.0, 1.3], ids=["in_the_same_epoch", "in_the_next_epoch"])
 def test_owners_that_a_restore_brings_back_do_not_outvote_a_write(delay: float) -> None:
-    """The restorer never saw its keys move, and another owner has missed the writes since."""
+    """The keys move while the restorer's disk stalls, and another owner misses the later writes."""
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -92,6 +93,20 @@ def test_a_backup_that_cannot_be_written_names_its_file(
     assert run(["backup", str(file)]) == 1
 
     assert f"cannot write {file}: No such file" in capsys.readouterr().err
+
+
+def test_an_incomplete_backup_is_saved_but_fails(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = MagicMock()
+    stream = client.return_value.__enter__.return_value.stream.return_value
+    stream.__enter__.return_value = [b"the rest", {"omissions": [], "lacks": ["the events"]}]
+    monkeypatch.setattr("microos._cli.target.CommandTarget.client", client)
+
+    assert run(["backup", str(tmp_path / "monday")]) == 1
+
+    assert (tmp_path / "monday").read_bytes() == b"the rest"
+    assert "lacks the events" in capsys.readouterr().err
 
 
 def test_a_backup_refuses_to_replace_a_pipe_or_a_link(

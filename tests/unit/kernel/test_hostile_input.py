@@ -132,8 +132,6 @@ def test_only_a_voter_can_end_a_healthy_epoch() -> None:
         assert isinstance(group, MemberGroup)
         voters = group.state_machines.configuration.voters
         faulty = next(node for node in cluster.nodes if node.id not in voters)
-        with pytest.raises(RejectedError, match="is not a voter"):
-            await faulty.restore(await faulty.backup())
 
         # It claims to have started the next epoch, with the others as voters.
         claim = encode(InitialCluster(cluster[0]._kernel.local.files.identity.cluster, 2, voters))

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import pytest
 import trio
 
 from microos import Node
+from microos._base.encoding.codec import encode
 from microos._base.security.keyring import format_key
+from microos._kernel.storage.snapshot import encode_snapshot
+from microos._node.backup_file import decode_backup, empty_state
 from microos.auth._rejections import INTERVAL
 from microos.config._config import ConfigVersion
-from microos.errors import ConflictError, RejectedError, UnavailableError, UncertainError
+from microos.errors import RejectedError
+from microos.event._groups.state_machine import GroupStateMachine
+from microos.event._log.state_machine import EventStateMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.settings import Settings
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.unit.kernel.load import disturb
@@ -75,23 +79,6 @@ def test_a_new_cluster_continues_from_a_backup(seed: int) -> None:
     run_cluster(restored, 3, seed=seed + 100, settings=settings)
 
 
-def test_a_restore_that_times_out_is_not_reported_as_rejected() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        node = cluster[cluster.leader()]
-        await node.config.set("orders", "saved")
-        saved = await node.backup()
-        await node.config.set("orders", "newer")
-        with pytest.raises(
-            UncertainError, match="the cluster state was replaced, but this node is not"
-        ):
-            await node.restore(saved, timeout=0.02)
-        await cluster.ready()
-        assert node.config.get("orders") == "saved"
-
-    run_cluster(scenario, 3)
-
-
 def test_a_corrupt_backup_changes_nothing() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -102,6 +89,26 @@ def test_a_corrupt_backup_changes_nothing() -> None:
             with pytest.raises(RejectedError, match="nothing was changed"):
                 await cluster[0].restore(wrong)
         assert (await cluster[0].config.read_latest("orders")).value == 2
+
+    run_cluster(scenario, 1)
+
+
+def test_restoring_a_backup_of_format_6_without_events_says_so() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        file = decode_backup(await cluster[0].backup(), None, allow_unauthenticated=True)
+        state = CompositeStateMachine(1, empty_state())
+        events = (EventStateMachine.number, GroupStateMachine.number)
+        chunks = state.snapshot_only(n for n in state.replace(file.chunks) if n not in events)
+        header = encode([1, len(chunks), 6, file.header.cluster_id])
+        await cluster[0].events.topic("order.placed", int).publish(1)
+
+        data = encode_snapshot(file.mark, [header, *chunks])
+        result = await cluster.ask(0, "restore", data=data, is_last=True)
+
+        (notice,) = result["notices"]
+        assert "lacks the events, dead letters and consumer offsets" in notice
+        assert len(await cluster[0].events.search("order.placed")) == 1
 
     run_cluster(scenario, 1)
 
@@ -136,77 +143,21 @@ def test_a_cluster_with_a_secret_only_restores_a_backup_that_it_can_authenticate
 
 
 @pytest.mark.parametrize("size", [3, 5])
-def test_no_write_is_lost_once_a_restore_has_returned(size: int) -> None:
+def test_no_write_is_refused_or_lost_once_a_restore_has_returned(size: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == size, 60.0)
-        restorer = (cluster.leader() + 1) % size  # The others still have a leader without it.
+        restorer = (cluster.leader() + 1) % size
         await cluster[restorer].restore(await cluster[restorer].backup())
 
-        acknowledged: list[str] = []
-
         async def write(node: Node) -> None:
-            with suppress(UnavailableError, UncertainError):
-                await node.config.set(node.name, True)
-                acknowledged.append(node.name)
+            await node.config.set(node.name, True)
 
         async with trio.open_nursery() as nursery:
             for node in cluster.nodes:
                 nursery.start_soon(write, node)
 
-        assert acknowledged
-        for name in acknowledged:
-            assert (await cluster[restorer].config.read_latest(name)).value, name
+        for node in cluster.nodes:
+            assert (await cluster[restorer].config.read_latest(node.name)).value
 
     run_cluster(scenario, size, settings=Settings.local(raft={"voters": size}))
-
-
-def test_a_restore_that_the_other_voters_have_missed_is_uncertain() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 60.0)
-        backup = await cluster[0].backup()
-
-        async def cut_off_when_replaced() -> None:
-            await cluster.wait_until(lambda: len(cluster[0].statistics().voters) < 3, 5.0)
-            cluster.partition([0], [1, 2])
-
-        cluster.start_soon(cut_off_when_replaced)
-        with pytest.raises(UncertainError, match="not yet on n1, n2"):
-            await cluster[0].restore(backup, timeout=10.0)
-
-    run_cluster(scenario, 3)
-
-
-@pytest.mark.parametrize("timeout", [5.0, 60.0])
-def test_a_restore_that_waits_for_disk_space_yields_to_a_later_one(timeout: float) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster.wait_until(lambda: len(cluster[0].statistics().voters) == 3, 60.0)
-        backups = []
-        for release in ("first", "second"):
-            await cluster[0].config.set("release", release)
-            backups.append(await cluster[0].backup())
-        stuck = (cluster.leader() + 1) % 3
-        other = (stuck + 1) % 3
-        await cluster.sleep(1.0)
-        cluster.disk(stuck, full=True)
-
-        async def restore_in_vain() -> None:
-            with pytest.raises(UncertainError if timeout < 10.0 else ConflictError):
-                await cluster[stuck].restore(backups[0], timeout=timeout)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(restore_in_vain)
-            await cluster.sleep(10.0)
-            await cluster[other].restore(backups[1])
-            await cluster.sleep(5.0)
-            cluster.disk(stuck, full=False)
-        await cluster.ready()
-
-        await cluster[other].config.set("limit", 5)
-        for node in cluster.nodes:
-            assert (await node.config.read_latest("release")).value == "second"
-            assert (await node.config.read_latest("limit")).value == 5
-
-    run_cluster(scenario, 3)

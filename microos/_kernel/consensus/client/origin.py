@@ -57,7 +57,7 @@ class StateOrigin:
         elif notice.epoch > state_machines.epoch:
             # A later epoch doesn't count as a new timeline, because it reuses no session IDs or
             # revisions, and it must leave the in-memory store intact.
-            reason = "the cluster was recovered, or restored from a backup"
+            reason = "the cluster was recovered from one node's log"
         else:
             reason = "the voters have lost committed entries, as when a volume snapshot is restored"
             self._count_new_timeline(notice)

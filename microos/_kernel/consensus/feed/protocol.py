@@ -25,7 +25,7 @@ VACANCY = "microos.vacancy"
 BARRIER = "microos.barrier"
 """The endpoint that returns a read index, which covers everything committed so far."""
 
-BACKUP = "microos.backup"
+BACKUP = "microos.take_backup"
 """The endpoint that streams a backup file, and then returns what it lacks."""
 
 FREE_SPACE = "microos.free_space"

@@ -29,7 +29,7 @@ from microos._kernel.membership.driver import MEMBER_FILE_INTERVAL
 from microos._kernel.storage.files import load_identity, quarantine, save_identity
 from microos._kernel.storage.wal import WriteAheadLog
 from microos._node.internals import features_of
-from microos.errors import MicroosError, StorageError, UnavailableError
+from microos.errors import IncompleteBackupError, MicroosError, StorageError, UnavailableError
 from microos.event._log import state_machine as event_state_machine
 from microos.raft.entry import InitialCluster
 from microos.service import Service
@@ -574,7 +574,7 @@ def test_all_unavailable_events_are_reported_together_and_their_files_kept(fault
         damage(cluster, "`events-*`", fault)
         fail_when(cluster, lambda *attempt: attempt == ("read", unreadable))
         node = await start(cluster)
-        with pytest.raises(UnavailableError):
+        with pytest.raises(IncompleteBackupError):
             await node.backup(events=True)
         await cluster.sleep(2.0)
 
@@ -619,7 +619,7 @@ def test_readers_wait_at_unreadable_events(reader: int, remedy: str) -> None:
         assert (await cluster[reader].events.groups())[0].lag > 0
         with pytest.raises(UnavailableError, match=name):
             await events(cluster[reader])
-        with pytest.raises(UnavailableError, match=name):
+        with pytest.raises(IncompleteBackupError, match=name):
             await cluster[0].backup(events=True)
 
         if remedy == "repair":

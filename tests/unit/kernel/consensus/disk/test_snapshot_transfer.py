@@ -28,6 +28,7 @@ from microos._kernel.storage.snapshot import drop_others, encode_snapshot, write
 from microos.errors import RemoteProtocolError
 from microos.raft.entry import Configuration, SnapshotMark
 from microos.raft.messages import InstallSnapshot
+from microos.raft.restore import SNAPSHOT_WITH_UPLOAD_MAX
 
 LEADER, FOLLOWER = NodeId("a" * 32), NodeId("b" * 32)
 MARK = SnapshotMark(Index(9), Term(2), Configuration(voters=(LEADER,)), 5)
@@ -101,7 +102,7 @@ async def test_a_snapshot_arrives_intact_with_a_bounded_window() -> None:
     under_way = [kinds[:n].count(2) - kinds[:n].count(3) for n in range(len(kinds))]
     assert max(under_way) == WINDOW_MAX // limits.SNAPSHOT_CHUNK
     (queue,) = wire.follower.queues()
-    assert (queue.size, queue.bound) == (0, limits.SNAPSHOT_MAX)
+    assert (queue.size, queue.bound) == (0, SNAPSHOT_WITH_UPLOAD_MAX)
 
 
 async def test_only_the_leader_can_send_a_snapshot(
@@ -179,7 +180,9 @@ async def test_more_bytes_than_offered_are_a_protocol_error() -> None:
     with pytest.raises(RemoteProtocolError, match="exceeds its announced size of 4 bytes"):
         wire.follower.receive(encode(SnapshotPiece(1, 0, b"12345")), LEADER)
     with pytest.raises(RemoteProtocolError):
-        wire.follower.receive(encode(SnapshotOffer(1, MESSAGE, limits.SNAPSHOT_MAX + 1, 0)), LEADER)
+        wire.follower.receive(
+            encode(SnapshotOffer(1, MESSAGE, SNAPSHOT_WITH_UPLOAD_MAX + 1, 0)), LEADER
+        )
     with pytest.raises(RemoteProtocolError):
         wire.follower.receive(b"\xff", LEADER)
 

@@ -1,0 +1,142 @@
+"""A backup holds all unfinished work, whichever node takes it, or says what it lacks."""
+
+from __future__ import annotations
+
+import pytest
+
+import microos
+from microos import testing
+from tests.support.tuning import set_limits
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+POISON = 3
+PADDING = "x" * 100_000
+
+
+def ledger(node: microos.Node) -> microos.kv.Bucket[list[int]]:
+    return node.kv.bucket("ledger", list[int], durable=True)
+
+
+def books() -> microos.Service:
+    service = microos.Service("books")
+
+    @service.on("order.paid", group="books", durable=True, attempts=1)
+    async def count(order: tuple[int, str]) -> None:
+        if order[0] == POISON:
+            raise ValueError("no such customer")
+        await ledger(microos.current_node()).update(
+            "paid", lambda old: [*old, order[0]], initial=[]
+        )
+
+    return service
+
+
+async def pay(node: microos.Node, *orders: int) -> None:
+    for order in orders:
+        await node.events.topic("order.paid", tuple[int, str]).publish((order, PADDING))
+
+
+async def redeploy(nodes: testing.Cluster, number: int, service: microos.Service) -> None:
+    await nodes.stop(number)
+    nodes.deploy(number, service)
+    await nodes.open(number, client=True)
+
+
+WORKER = 3
+
+
+async def leave_orders_waiting(nodes: testing.Cluster) -> None:
+    """Handle the orders up to 20, of which one fails, and leave 15 more without a consumer."""
+    await nodes.leave(WORKER)
+    nodes.deploy(WORKER, books())
+    await nodes.open(WORKER, client=True)
+    await nodes.sleep(2.0)
+    await pay(nodes[0], *range(20))
+    await nodes.sleep(10.0)
+    await redeploy(nodes, WORKER, microos.Service("shop"))
+    await pay(nodes[0], *range(20, 35))
+
+
+@pytest.mark.guarantee("what-survives-what", "Default backups")
+@pytest.mark.parametrize(
+    ("role", "target"),
+    [("leader", "in place"), ("learner", "new"), ("observer", "in place"), ("client", "new")],
+)
+def test_every_order_is_counted_once_after_restoring_a_default_backup(
+    role: str, target: str, seed: int
+) -> None:
+    settings = microos.Settings.local(raft={"voters": 1, "learners": 1})
+
+    def having_role(nodes: testing.Cluster) -> microos.Node:
+        statistics = [(node, node.statistics()) for node in nodes.nodes]
+        if role == "learner":
+            return next(node for node, each in statistics if each.name in each.learners)
+        return next(node for node, each in statistics if each.role == role)
+
+    @testing.cluster(4, seed=seed, settings=settings)
+    async def scenario(nodes: testing.Cluster) -> None:
+        await leave_orders_waiting(nodes)
+        backup = await having_role(nodes).backup()
+        assert len(backup) < 18 * len(PADDING)  # It spares the events that have been handled.
+
+        if target == "new":
+            for number in range(4):
+                nodes.crash(number)
+            for number in range(4):
+                nodes.restart(number, disk=False)
+            await nodes.ready()
+        await redeploy(nodes, WORKER, books())
+        await nodes.sleep(20.0)
+        assert await having_role(nodes).restore(backup) == ()
+
+        await nodes.sleep(40.0)
+        paid = await ledger(nodes[0]).get("paid")
+        assert sorted(paid or []) == [order for order in range(35) if order != POISON]
+        assert len(await nodes[0].events.dead_letters("books")) == 1
+
+    scenario()
+
+
+def test_a_backup_whose_events_do_not_fit_has_everything_else(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @testing.cluster(4, seed=seed)
+    async def scenario(nodes: testing.Cluster) -> None:
+        await leave_orders_waiting(nodes)
+        set_limits(monkeypatch, SNAPSHOT_MAX=5 * len(PADDING))
+        with pytest.raises(microos.IncompleteBackupError, match="lacks the events") as caught:
+            await nodes[WORKER].backup()
+        *pieces, summary = await nodes.ask(0, "backup")
+        assert pieces
+        assert summary["lacks"] == list(caught.value.lacks)
+
+        await redeploy(nodes, WORKER, books())
+        await nodes.sleep(20.0)
+        assert await nodes[0].restore(caught.value.data) == caught.value.lacks
+        assert nodes.logged("node.restore_incomplete")
+
+        # The offsets have gone back with the bucket, and this cluster still has the events.
+        await nodes.sleep(40.0)
+        paid = await ledger(nodes[0]).get("paid")
+        assert sorted(paid or []) == [order for order in range(35) if order != POISON]
+
+    scenario()
+
+
+def test_a_backup_of_all_events_that_do_not_fit_has_those_that_a_group_needs(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @testing.cluster(4, seed=seed)
+    async def scenario(nodes: testing.Cluster) -> None:
+        await leave_orders_waiting(nodes)
+        set_limits(monkeypatch, SNAPSHOT_MAX=30 * len(PADDING))
+
+        with pytest.raises(microos.IncompleteBackupError, match="no group needs") as caught:
+            await nodes[0].backup(events=True)
+
+        await nodes[0].restore(caught.value.data)
+        found = await nodes[0].events.search("order.paid", limit=100)
+        assert {each.value[0] for each in found} >= set(range(20, 35))
+
+    scenario()
