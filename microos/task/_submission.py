@@ -88,7 +88,7 @@ def room_error(problem: str, name: str, verdict: Verdict, largest: str) -> Limit
         return LimitError(
             f"{problem}: the failed tasks of {name} have filled their room; fix the cause and run "
             f"`microos task bulk retry {name} failed`, or give them up with "
-            f"`microos task bulk delete {name} failed`",
+            f"`microos task bulk delete {name} failed` (both include any with a declared error)",
             reason="quota",
             largest=name,
         )
