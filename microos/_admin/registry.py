@@ -129,6 +129,8 @@ class AdminOperation:
     """The maximum number of open HTTP streams of this operation. One account gets half."""
     is_traffic: bool = False
     """Whether applications send this in bulk, so that the HTTP API sheds it under overload."""
+    is_batched: bool = False
+    """Whether the timeout applies to each of many batches, so that the command has no deadline."""
     encodes: tuple[str, Format] | None = None
     """The parameter whose value goes to a codec, and in which format.
 

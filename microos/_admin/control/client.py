@@ -207,6 +207,8 @@ class ControlClient(AbstractContextManager["ControlClient"]):
             is_heartbeat = bool(response.metadata) and not response.body
             if not is_heartbeat:
                 return decode_value(response.body)
+            if operation in operations() and operations()[operation].is_batched:
+                deadline = time.monotonic() + self.timeout + HEARTBEAT_TIMEOUT
 
     def upload(self, operation: str, data: bytes, **options: Any) -> Any:
         """Call an operation with one piece of `data` after another, and return its last result."""

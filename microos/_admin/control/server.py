@@ -221,11 +221,12 @@ class ControlConnection:
             self._stream.abort()
 
     async def _watch_streams(self) -> None:
-        """Send a heartbeat for each stream, and end those that are no longer authorized."""
+        """Send a heartbeat for each long request, and end the streams that have lost access."""
         while True:
             await self._clock.sleep(HEARTBEAT_INTERVAL)
             streams = {id: each for id, each in self._running.items() if each.operation.is_stream}
-            for id in streams:
+            batched = [id for id, each in self._running.items() if each.operation.is_batched]
+            for id in (*streams, *batched):
                 if id in self._running:  # It may have ended while we sent the previous heartbeat.
                     await self._send(ResponseFrame(id, None, 0, b"", MORE))
             for stream in streams.values():

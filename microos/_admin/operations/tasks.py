@@ -470,6 +470,7 @@ async def delete(node: Node, id: TaskId, *, name: TaskName = "", timeout: float)
     confirm="this will {action} every {state} task of {name}, which may include compensations",
     confirm_if=lambda given: given["action"] != "retry",
     show=_with_notice("{count} changed"),
+    is_batched=True,
 )
 async def bulk(
     node: Node,

@@ -755,3 +755,17 @@ def test_a_message_reaches_every_queue_that_is_bound_to_its_key(site: Site) -> N
     site.script("note.apply_async(['copy'], exchange='news', routing_key='a.b')")
 
     eventually(lambda: len(site.journal("copy")) == 3, "each queue has run its copy")
+
+
+def test_a_task_that_has_raised_expires_but_a_lost_one_is_kept(site: Site) -> None:
+    site.worker(MICROOS_TASK__RESULT_TTL="1")
+
+    ids = site.script(
+        "results = [plain.delay(how) for how in ('kill', 'raise')]\n"
+        "for each in results: each.get(60, propagate=False)\n"
+        "print(*results)"
+    )
+
+    lost, raised = ids.split()
+    eventually(lambda: raised not in site.run("microos", "task", "list")[1], "it has expired")
+    assert lost in site.run("microos", "task", "list", "--state", "failed")[1]
