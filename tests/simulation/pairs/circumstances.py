@@ -217,9 +217,9 @@ async def backups_with_events(world: World) -> None:
 async def deployment(world: World) -> None:
     def install(machine: Machine) -> None:
         if machine.has_shop:
-            world.eu.nodes.deploy(machine.number, *release(2).SERVICES)
+            world.eu.nodes.deploy(machine.number, *release(3).SERVICES)
 
-    await world.eu.restart_in_turn(install)
+    await world.eu.restart_in_turn(install, interval=4.0)
 
 
 @event

@@ -263,8 +263,14 @@ class Site:
         await self.ready()
         await self.operate(doctor)
 
-    async def restart_in_turn(self, change: Callable[[Machine], object]) -> None:
-        """Restart one machine after the other, and change each while it is down."""
+    async def restart_in_turn(
+        self, change: Callable[[Machine], object], interval: float = 0.0
+    ) -> None:
+        """Restart one machine after the other, and change each while it is down.
+
+        Args:
+            interval: Seconds for which each machine serves visitors before the next one restarts.
+        """
         for machine in list(self.machines):
             async with self.restarting:
                 await self.ready()
@@ -272,6 +278,7 @@ class Site:
                     async with machine.held_down("stop"):
                         change(machine)
                     await self.ready()
+            await asyncio.sleep(interval)
 
     @asynccontextmanager
     async def all_down(self, way: Way) -> AsyncIterator[None]:

@@ -25,7 +25,9 @@ from tests.support.pairs.journal import saw, writing
 from tests.support.pairs.outside import card_provider, database_url, mail_server, orders_placed
 
 RELEASE = int(os.environ.get("SHOP_RELEASE", "1"))
-"""The second release adds a field to the orders, a step to the checkout and a handler's topic."""
+"""The second release adds a field to the orders and a step to the checkout, and the third adds a
+topic to a handler.
+"""
 
 cart = microos.Service("cart", version=f"{RELEASE}.0")
 orders = microos.Service("orders", version=f"{RELEASE}.0")
@@ -156,7 +158,7 @@ def is_deliverable(order_id: str) -> bool:
     return int(order_id.rpartition("-")[2]) % 4 != 0
 
 
-ORDER_TOPICS = ("order.placed", "order.insured") if RELEASE > 1 else ("order.placed",)
+ORDER_TOPICS = ("order.placed", "order.insured") if RELEASE > 2 else ("order.placed",)
 
 
 @orders.lifespan
@@ -169,7 +171,7 @@ async def table() -> AsyncIterator[Table[Order]]:
 @orders.rpc(idempotent=True, scope="customer")
 async def place(order_id: str) -> list[str]:
     order = Order(order_id, current_user())
-    if RELEASE > 1:
+    if RELEASE > 2:
         order.is_insured = True  # type: ignore[attr-defined]
     try:
         with writing("orders", order_id):

@@ -92,7 +92,7 @@ async def reload(site: Site, engine: Engine) -> None:
     # gunicorn stops the old workers first, so on a slow machine visitors give up on the new ones.
     if site.startup_time > VISITOR_PATIENCE / 2:
         site.books.declare(Loss.REQUESTS, now(), now() + 2 * site.startup_time)
-    site.install(release=2)
+    site.install(release=3)
     began = now()
     await site.reload()
     # Other tests may have made the machine so slow that visitors gave up before the new workers
