@@ -7,7 +7,7 @@ import msgspec
 
 from microos.discovery._eligibility import Standing
 from microos.event._groups.assignment import ConsumerId
-from microos.event._groups.commands import ConsumerFitness, PartitionProgress
+from microos.event._groups.commands import ConsumerFitness, JoinGroup, PartitionProgress
 from microos.event._groups.offsets import (
     SavedOffsets,
     TopicOffsets,
@@ -58,7 +58,7 @@ class GroupPartition(msgspec.Struct, array_like=True):
     """The consumer that takes over once the current owner has released the partition."""
 
 
-class ConsumerState(msgspec.Struct, array_like=True):
+class _ConsumerState(msgspec.Struct, array_like=True):
     node: str
     reserved: str = ""
     """Unused. It keeps the later fields at their positions in stored data."""
@@ -74,7 +74,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
 
     patterns: tuple[str, ...]
     """The topic patterns that all consumers share. Immutable while the group has consumers."""
-    consumers: list[tuple[ConsumerId, ConsumerState]]
+    consumers: list[tuple[ConsumerId, _ConsumerState]]
     """The consumers, in the order in which they joined."""
     partitions: list[GroupPartition]
     platform_after: int = 0
@@ -186,6 +186,13 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         self.standbys = [each for each in self.standbys if uncovered(each.patterns, by=patterns)]
         self.patterns = patterns
 
+    def add_consumer(self, consumer_id: ConsumerId, join: JoinGroup) -> None:
+        state = self.consumer(consumer_id)
+        if state is None:  # A consumer may repeat its command.
+            state = _ConsumerState(join.node, service=join.service if join.records_use else "")
+            self.consumers.append((consumer_id, state))
+        state.fitness = join.fitness
+
     def staying(self) -> list[ConsumerId]:
         """Return the consumers that aren't stopping."""
         return [consumer for consumer, state in self.consumers if not state.is_stopping]
@@ -210,6 +217,6 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         states = [state for each, state in self.consumers if each in passed_over]
         return tuple([state.node for state in states if state.fitness.is_failing])
 
-    def consumer(self, consumer_id: ConsumerId) -> ConsumerState | None:
+    def consumer(self, consumer_id: ConsumerId) -> _ConsumerState | None:
         """Return a consumer's state, or None if it isn't in the group. Cost: O(consumers)."""
         return next((state for consumer, state in self.consumers if consumer == consumer_id), None)

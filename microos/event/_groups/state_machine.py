@@ -65,7 +65,6 @@ from microos.event._groups.failures import FailuresSnapshot, GroupFailures, Inte
 from microos.event._groups.group import (
     ABANDONED_AFTER,
     ConsumerGroup,
-    ConsumerState,
     GroupLoss,
     GroupPartition,
     HoldState,
@@ -231,11 +230,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 self.holds_version += 1
 
         if not body.only_reserves:
-            state = group.consumer(consumer)
-            if state is None:  # A consumer may repeat its command.
-                state = ConsumerState(body.node, service=body.service if body.records_use else "")
-                group.consumers.append((consumer, state))
-            state.fitness = body.fitness
+            group.add_consumer(consumer, body)
             group.patterns = body.patterns
             self._rebalance(body.group, events)
         return GroupCommandApplied(
