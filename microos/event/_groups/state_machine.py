@@ -133,6 +133,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         # disagree if they filled it in. They all begin with the first join of a later format, and
         # this is the log time of that join.
         self._timed_since: int | None
+        self._clock: RunningClock | None
+        self.failures: dict[str, GroupFailures]
         self.load(_GroupSnapshot())
 
     def execute(
@@ -732,7 +734,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     def load(self, state: _GroupSnapshot) -> None:
         self.audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
         self._timed_since = state.timed_since
-        self._clock: RunningClock | None = state.clock
+        self._clock = state.clock
         self.holds_version: int = state.holds_version
         """Rises whenever a group may come to need an event that no earlier `Hold` has claimed."""
         self.groups: dict[str, ConsumerGroup] = dict(state.groups)

@@ -283,7 +283,8 @@ def test_no_sequence_of_releases_skips_or_repeats_an_event(seed: int) -> None:
     patterns = [*topics, "o.*", "o.**", "*.b", "**", "microos.**"]
     log: list[StoredEvent] = []
     owed: set[int] = set()
-    declared = current = ("a",)
+    current: tuple[str, ...] = ("a",)
+    declared = current
     groups.join(*current)
 
     def topic_of(stored: StoredEvent) -> str:
