@@ -10,8 +10,6 @@ from itertools import combinations, cycle
 from random import Random
 from unittest.mock import patch
 
-from allpairspy import AllPairs
-
 import microos.testing
 from microos._base.failures.exceptions import leaves_of
 from microos.db._backend import BUILTIN_BACKENDS
@@ -77,8 +75,13 @@ def cases_for(seed: int) -> dict[tuple[str, ...], list[str]]:
 
     Which setups a given group meets changes from night to night.
     """
-    rows = AllPairs([TOPOLOGIES, *[("", name) for name in SETUPS]])
-    setups = [[name for name in row if name] for row in rows]
+    # Most setups are expensive, and `backups_with_events` replaces a default, so a case gets few.
+    setups = [
+        [topology, *others]
+        for topology in TOPOLOGIES
+        for number in range(3)
+        for others in combinations(SETUPS, number)
+    ]
     excluded = set(map(frozenset, EXCLUDED_PAIRS))
     wanted = _pairs([*TOPOLOGIES, *SETUPS, *EVENTS]) - _pairs(TOPOLOGIES) - excluded
 

@@ -118,7 +118,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
         "task": {"quota": 1024 * KIB, "remembered_ids": 2000},
     },
 }
-"""The only settings that differ from the defaults, to make limits quick to reach. Later ones win."""
+"""The settings that differ from the defaults, to make limits quick to reach. Later ones win."""
 
 
 @setup
