@@ -134,6 +134,7 @@ async def old(world: World) -> None:
         await asyncio.sleep(5.0)
     await asyncio.gather(*[site.pause(MONTH) for site in world.sites])
     await eu.ready()
+    eu.books.declare(Loss.ABANDONED_GROUPS, -inf)
 
     # Each round of reports overfills the quota, and then has the hour for which IDs are kept.
     for site in world.sites:  # All of them have the lowered limit.
@@ -307,7 +308,7 @@ async def long_weekend(world: World) -> None:
 
     with eu.mail_server.failing("locked"):
         await asyncio.sleep(8.0)
-        await eu.operate(hurry_an_event)
+        await eu.administer(hurry_an_event)
     with eu.mail_server.failing("down"):
         await asyncio.sleep(5.0)
         await _switch_off(world, WEEKEND)
@@ -323,7 +324,7 @@ async def long_weekend(world: World) -> None:
                 elif finding.check in ("no_leader", "unknown"):
                     raise microos.UnavailableError(finding.problem)
 
-        await eu.operate(retry)
+        await eu.administer(retry)
 
     await world.clean_up(retry_what_doctor_reports)
 
@@ -369,12 +370,7 @@ async def _restore(site: Site, node: microos.Node, backup: bytes) -> None:
     async def resume() -> None:
         if not any(each.number == number and each.node for each in site.members):
             raise microos.UnavailableError("the machine that has restored the backup is down")
-        token = ""
-        if office := site.script_settings.get("auth"):
-            issued = await site.any_member().auth.issue(
-                office["client_id"], office["client_secret"]
-            )
-            token = issued.access_token
+        token = await site.office_token()
         for peering in await site.nodes.ask(number, "peering.list", token=token):
             if peering["is_paused"]:
                 options = ("name", "urls", "services", "failover", "topics")
@@ -558,7 +554,7 @@ async def full_quota(world: World) -> None:
     async def clear() -> None:
         with eu.outage():
             for function in functions:
-                await eu.operate(lambda node: node.tasks.delete_all(function, state="queued"))  # noqa: B023
+                await eu.administer(lambda node: node.tasks.delete_all(function, state="queued"))  # noqa: B023
 
     with eu.outage():
         for function in functions:

@@ -235,6 +235,24 @@ class Site:
 
         return await self.retry(attempt)
 
+    async def administer(self, action: Callable[[microos.Node], Awaitable[T]]) -> T:
+        """Like `operate`, but log in if there is a policy, which protects the shop's own data."""
+
+        async def attempt(node: microos.Node) -> T:
+            if not (token := await self.office_token()):
+                return await action(node)
+            with acting_as(await node.auth.verify(token)):
+                return await action(node)
+
+        return await self.operate(attempt)
+
+    async def office_token(self) -> str:
+        """Return an administrator's token, or an empty string if the site has no such account."""
+        if not (office := self.script_settings.get("auth")):
+            return ""
+        issued = await self.any_member().auth.issue(office["client_id"], office["client_secret"])
+        return issued.access_token
+
     async def read_doctor(self) -> list[Finding]:
         return await self.operate(self.books.read_doctor)
 

@@ -61,6 +61,10 @@ class Loss(Enum):
     """A provider no longer has events that this site had yet to import, because importers hold
     nothing.
     """
+    ABANDONED_GROUPS = auto()
+    """Groups of earlier releases have had no consumer for a week, and no longer hold events. That
+    excuses none of the shop's records.
+    """
     TASK_IDS = auto()
     """The IDs of finished tasks have had their hour, and must make room."""
 
@@ -71,6 +75,7 @@ FINDINGS = {
     Loss.WHOLE_CLUSTER: "history_replaced",
     Loss.CHANGES_SINCE_BACKUP: "history_replaced",
     Loss.UNREAD_IMPORTS: "peering",
+    Loss.ABANDONED_GROUPS: "events_lost",
     Loss.TASK_IDS: "task_ids_forgotten",
 }
 """The check with which `microos doctor` may report each loss."""
