@@ -37,7 +37,9 @@ from microos.testing import eventually, free_port, processes
 
 SCRIPTS = Path(sys.executable).parent
 TIMEOUT = 120.0
-SETTINGS = microos.Settings.local(secret=generate_secret(), rpc={"timeout": TIMEOUT})
+SETTINGS = microos.Settings.local(
+    secret=generate_secret(), rpc={"timeout": TIMEOUT}, kv={"require_data_dir": False}
+)
 
 PROVIDER = """
 import microos, pydantic

@@ -68,7 +68,9 @@ def work(name: str) -> bool:
 on_import()
 if __name__ == "__main__":
     in_main()
-    settings = microos.Settings.local(task=dict(processes=3, max_tasks_per_child=1))
+    settings = microos.Settings.local(
+        kv=dict(require_data_dir=False), task=dict(processes=3, max_tasks_per_child=1)
+    )
     with microos.blocking.open(service, settings=settings) as node:
         handles = [node.tasks.enqueue(work, name) for name in {names}]
         contextvars.copy_context().run(write, "worker")

@@ -36,6 +36,12 @@ PATIENCE = 60.0
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.fixture(autouse=True)
+def _waive_data_dir(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scripts run outside the test runner, whose waiver they don't inherit."""
+    monkeypatch.setenv("MICROOS_KV__REQUIRE_DATA_DIR", "false")
+
+
 def started(folder: Path) -> list[list[int]]:
     """Return the process IDs of each attempt's child and of its subprocess."""
     path = folder / "pids"
@@ -106,14 +112,14 @@ def test_a_child_keeps_the_process_record_of_its_parent_locked(tmp_path: Path) -
 
 ON_A_TERMINAL = f"""
 import fcntl, os, termios
-from microos import blocking, Settings
+from microos import blocking
 from tests.unit.task import jobs
 
 _, terminal = os.openpty()
 fcntl.ioctl(terminal, termios.TIOCSCTTY, 0)
 assert jobs.session_and_terminal() == (os.getpid(), True)
 
-with blocking.open(jobs.service, settings=Settings.local()) as node:
+with blocking.open(jobs.service) as node:
     found = node.tasks.enqueue(jobs.session_and_terminal).result(timeout={PATIENCE})
 assert found == (os.getpid(), False), found
 """
@@ -282,7 +288,7 @@ from concurrent.futures import ThreadPoolExecutor
 import microos.blocking
 
 service = microos.Service("app")
-node = microos.blocking.lazy(service, settings=microos.Settings.local())
+node = microos.blocking.lazy(service)
 
 @service.lifespan
 def opened_by():

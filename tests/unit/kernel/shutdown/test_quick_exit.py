@@ -18,7 +18,11 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 LAN = Settings.lan(trace={"sample": 1.0})
 CLIENT = {"client": True}
-KINDS: dict[str, dict[str, Any]] = {"d": {}, "m": {"data_dir": None}, "c": CLIENT}
+KINDS: dict[str, dict[str, Any]] = {
+    "d": {},
+    "m": {"data_dir": None, "kv": {"require_data_dir": False}},
+    "c": CLIENT,
+}
 """Members with a data directory, members in memory, and clients."""
 
 

@@ -152,7 +152,7 @@ def test_nodes_in_memory_never_take_the_votes_of_nodes_with_a_disk() -> None:
 def test_votes_move_to_nodes_with_a_disk_as_they_join() -> None:
     async def scenario(cluster: Cluster) -> None:
         for number in range(3):
-            cluster.start(number, data_dir=None)
+            cluster.start(number, data_dir=None, kv={"require_data_dir": False})
         await cluster.ready()
         await cluster[0].config.set("ledger", 1)
         assert voters(cluster) == {"n0", "n1", "n2"}

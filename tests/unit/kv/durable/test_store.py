@@ -151,8 +151,7 @@ def test_nodes_without_a_log_never_receive_the_data_and_fail_over() -> None:
         for node in (cluster[5], cluster[4]):
             assert len(node.kv._durable.state_machine) == 0
             assert await node.kv.buckets() == ["notes"]
-        with pytest.raises(microos.UnavailableError, match="doesn't store durable buckets"):
-            await cluster[5].backup()
+        assert len(await cluster[5].backup()) > 0  # A member takes it.
 
         states = stock(cluster[4]).watch("book")
         assert await anext(states) is None
