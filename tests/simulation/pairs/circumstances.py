@@ -299,32 +299,27 @@ async def long_weekend(world: World) -> None:
     eu = world.eu
 
     # An event takes a quarter of an hour to use up its attempts, which costs too much to simulate.
-    async def hurry_an_event(node: microos.Node) -> None:
-        while not await node.events.dead_letters("mail"):
-            if not (failing := await node.events.failing("mail", limit=1)):
+    async def hurry_an_event() -> None:
+        while not await eu.command("event.dead_letters", group="mail"):
+            if not (failing := await eu.command("event.failing", group="mail", limit=1)):
                 return
-            await node.events.retry_one("mail", failing[0].id)
+            await eu.command("event.retry", group="mail", id=failing[0]["id"])
             await asyncio.sleep(0.2)
 
     with eu.mail_server.failing("locked"):
         await asyncio.sleep(8.0)
-        await eu.administer(hurry_an_event)
+        await hurry_an_event()
     with eu.mail_server.failing("down"):
         await asyncio.sleep(5.0)
         await _switch_off(world, WEEKEND)
     await asyncio.sleep(10.0)
 
     async def retry_what_doctor_reports() -> None:
-        async def retry(node: microos.Node) -> None:
-            for finding in await node.monitor.findings():
-                if (finding.check, finding.subject) == ("failed_tasks", "mail.send"):
-                    await node.tasks.retry_all("mail.send")
-                elif (finding.check, finding.subject) == ("dead_letters", "mail"):
-                    await node.events.retry("order.shipped")
-                elif finding.check in ("no_leader", "unknown"):
-                    raise microos.UnavailableError(finding.problem)
-
-        await eu.administer(retry)
+        reported = {(each.check, each.subject) for each in await eu.read_doctor()}
+        if ("failed_tasks", "mail.send") in reported:
+            await eu.command("task.bulk", action="retry", name="mail.send", state="failed")
+        if ("dead_letters", "mail") in reported:
+            await eu.command("event.retry_topic", topic="order.shipped")
 
     await world.clean_up(retry_what_doctor_reports)
 
@@ -364,7 +359,7 @@ async def _restore_after(world: World, disaster: Callable[[bytes], Awaitable[Non
 
 async def _restore(site: Site, node: microos.Node, backup: bytes) -> None:
     """Restore a backup, and add each paused peering again, as the backup runbook says."""
-    number = next(each.number for each in site.members if each.node is node)
+    number = site.machine_of(node).number
     await node.restore(backup)
 
     async def resume() -> None:
@@ -457,26 +452,24 @@ async def interrupted_restore(world: World) -> None:
             await asyncio.sleep(25.0)
             eu.nodes.heal()
 
-    async def restore(node: microos.Node, backup: bytes) -> None:
+    async def restore(machine: Machine, backup: bytes) -> None:
         with suppress(microos.MicroosError), eu.nodes.as_operator():
-            await node.restore(backup)
+            if machine.node is not None:
+                await machine.node.restore(backup)
 
     async def cut_off_the_restorer(backup: bytes) -> None:
         await asyncio.sleep(4.0)
-        node = await eu.operate(_itself)
-        alone = next(each.number for each in eu.members if each.node is node)
+        await eu.ready()
+        machine = eu.random.choice(eu.members)
+        alone = machine.number
         with _slow_disks(eu):
-            restoring = eu.tasks.create_task(restore(node, backup))
+            restoring = eu.tasks.create_task(restore(machine, backup))
             await asyncio.wait([restoring], timeout=eu.random.uniform(0.0, 0.5))
         eu.nodes.partition([alone], [each.number for each in eu.machines if each.number != alone])
         await restoring
         eu.tasks.create_task(reconnect())
 
     await _restore_after(world, cut_off_the_restorer)
-
-
-async def _itself(node: microos.Node) -> microos.Node:
-    return node
 
 
 async def _disk_trouble(site: Site, fault: Literal["full", "broken"]) -> None:
@@ -554,7 +547,7 @@ async def full_quota(world: World) -> None:
     async def clear() -> None:
         with eu.outage():
             for function in functions:
-                await eu.administer(lambda node: node.tasks.delete_all(function, state="queued"))  # noqa: B023
+                await eu.command("task.bulk", action="delete", name=function, state="queued")
 
     with eu.outage():
         for function in functions:

@@ -235,16 +235,18 @@ class Site:
 
         return await self.retry(attempt)
 
-    async def administer(self, action: Callable[[microos.Node], Awaitable[T]]) -> T:
-        """Like `operate`, but log in if there is a policy, which protects the shop's own data."""
+    async def command(self, operation: str, /, **arguments: Any) -> Any:
+        """Run a `microos` command against any member, and try again until that works."""
 
-        async def attempt(node: microos.Node) -> T:
-            if not (token := await self.office_token()):
-                return await action(node)
-            with acting_as(await node.auth.verify(token)):
-                return await action(node)
+        async def attempt() -> Any:
+            token = await self.office_token()
+            number = self.machine_of(self.any_member()).number
+            return await self.nodes.ask(number, operation, token=token, **arguments)
 
-        return await self.operate(attempt)
+        return await self.retry(attempt)
+
+    def machine_of(self, node: microos.Node) -> Machine:
+        return next(each for each in self.machines if each.node is node)
 
     async def office_token(self) -> str:
         """Return an administrator's token, or an empty string if the site has no such account."""
@@ -254,7 +256,16 @@ class Site:
         return issued.access_token
 
     async def read_doctor(self) -> list[Finding]:
-        return await self.operate(self.books.read_doctor)
+        """Return the findings of a member that can see the whole cluster."""
+
+        async def read(node: microos.Node) -> list[Finding]:
+            findings = await self.books.read_doctor(node)
+            for finding in findings:
+                if finding.check in ("no_leader", "unknown"):
+                    raise microos.UnavailableError(finding.problem)
+            return findings
+
+        return await self.operate(read)
 
     async def ready(self) -> None:
         """Wait until all machines pass their readiness probes, as a rollout does."""
