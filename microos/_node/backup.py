@@ -130,7 +130,7 @@ async def _from_own_log(features: Features, request: BackupRequest) -> Backup:
         event_chunks = state.snapshot_only([EventStateMachine.number])
         chunks += group_chunks
 
-        room = limits.SNAPSHOT_MAX - sum(map(len, (*chunks, *event_chunks)))
+        room = limits.SNAPSHOT_MAX - sum(map(len, chunks))
         copy = partial(_copy_events, log, [*event_chunks, *group_chunks], room)
         files: dict[str, bytes] = {}
         lacks: tuple[str, ...] = ()
@@ -154,14 +154,18 @@ async def _copy_events(
 
     Args:
         chunks: A snapshot of the event log and the groups.
-        room: The bytes that the files may take.
+        room: The bytes that the result may take.
         everything: Whether to include the events that no group needs.
     """
     events, groups = EventStateMachine(), GroupStateMachine()
     state = CompositeStateMachine(1, (events, groups))
     state.replace(chunks)
     files = await copy_events(log, events, groups, everything=everything, room=room)
-    return state.snapshot_only([events.number]), files
+    event_chunks = state.snapshot_only([events.number])
+    if sum(map(len, (*event_chunks, *files.values()))) > room:
+        size_max = limits.SNAPSHOT_MAX // limits.MIB
+        raise LimitError(f"the events exceed the backup size limit of {size_max} MiB")
+    return event_chunks, files
 
 
 async def serve_backup(features: Features, call: IncomingCall) -> bytes:

@@ -361,9 +361,9 @@ class CompositeStateMachine:
         time_offset = self.last_restore.time_offset + jump
         self.last_restore = LastRestore(replacement.epoch, stamp.index, numbers, time_offset)
         self._pause = WritePause()
+        upload.discard()
 
         events.extend((number, StateMachineRestored(stamp.index)) for number in (SYSTEM, *numbers))
-        events.extend((upload.number, event) for event in upload.discard())
 
     # Reads.
 

@@ -103,7 +103,7 @@ class LastRestore(msgspec.Struct, frozen=True, array_like=True):
 
     def predates(self, session: int) -> bool:
         """Return whether a session was opened before this restore."""
-        return session < pack_position(self.epoch, Index(0))
+        return self.epoch > 0 and session < pack_position(self.epoch, Index(0))
 
 
 def refusal(command: LogCommand, time: int, pause: WritePause, last: LastRestore) -> bytes | None:
@@ -141,7 +141,7 @@ class DropUpload(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class UploadEnded(msgspec.Struct, frozen=True):
-    """An upload has been restored or discarded, so its entries needn't stay on the disks."""
+    """An upload has been given up, so its entries needn't stay on the disks."""
 
 
 class UploadResult(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -330,8 +330,7 @@ class MemberRole(RaftRole):
         return encode(float(free))
 
     def _erase_upload(self, event: object) -> None:
-        # The log's files hold the backup and, after a restore, the data that it has replaced. In a
-        # quiet cluster, they would keep both long after that data has expired or been deleted.
+        # In a quiet cluster, the log's files would keep a backup that was never restored for years.
         if isinstance(event, UploadEnded) and (group := self._log.member_group) is not None:
             group.consensus.erase_applied()
 

@@ -25,6 +25,7 @@ from tests.support.scenarios.copying import (
     status_of,
     stored,
 )
+from tests.support.tuning import set_limits
 
 pytestmark = pytest.mark.sim
 
@@ -51,7 +52,14 @@ class Disasters:
 
     async def back_up(self) -> None:
         cluster = self.random.choice([self.eu, self.us, self.us])
-        self.backups[cluster].append(await cluster[0].backup(events=self.random.random() < 0.7))
+        if self.random.random() < 0.7:
+            self.backups[cluster].append(await cluster[0].backup(events=True))
+            return
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            set_limits(monkeypatch, SNAPSHOT_MAX=0)
+            with pytest.raises(microos.IncompleteBackupError) as without_events:
+                await cluster[0].backup()
+        self.backups[cluster].append(without_events.value.data)
 
     async def restore(self) -> None:
         cluster = self.random.choice([self.eu, self.us, self.us, self.us])
@@ -197,7 +205,7 @@ def test_a_topic_that_is_denied_from_the_start_reports_what_expires_meanwhile(
 
 
 @pytest.mark.parametrize("pattern", ["order.*", "order.paid"])
-@pytest.mark.parametrize("backup", ["complete", "early", "without events"])
+@pytest.mark.parametrize("backup", ["complete", "early", "default"])
 def test_waiting_events_that_a_rebuilt_provider_lacks_are_reported(
     backup: str, pattern: str, seed: int
 ) -> None:

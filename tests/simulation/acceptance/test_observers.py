@@ -253,7 +253,7 @@ def test_permanent_observers_never_vote_and_outlast_a_restart_of_the_only_voter(
         await cluster.ready()
         for number in (1, 2, 3):
             raft = replace(SETTINGS.raft, observer=True)
-            cluster.start(number, data_dir=None, raft=raft)
+            cluster.start(number, data_dir=None, raft=raft, kv={"require_data_dir": False})
         await cluster.wait_until(lambda: roles(cluster) == {"leader": 1, "observer": 3}, 30.0)
         await cluster.ready()
         await cluster[0].kv.bucket("carts", int).put("ann", 1)

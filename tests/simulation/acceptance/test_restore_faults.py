@@ -12,6 +12,7 @@ import trio
 
 import microos
 from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.tuning import tune
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -219,18 +220,30 @@ def test_a_restore_survives_a_power_cut_and_reaches_a_voter_that_missed_it(misse
     run_cluster(scenario, 3)
 
 
-def test_no_file_keeps_the_data_that_a_restore_has_replaced() -> None:
+@pytest.mark.parametrize("fault", ["none", "one is down", "power cut"])
+def test_no_file_keeps_the_data_that_a_restore_has_replaced(fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         backup = await take_backup(cluster)
         await orders(cluster[0]).put("address", "personal data")
         for _ in range(4):
             await cluster[0].events.topic("scans", str).publish("personal data" * 30_000)
+        await cluster.sleep(1.0)
+        if fault == "one is down":
+            cluster.crash(2)
 
         await cluster[0].restore(backup)
 
-        await cluster.sleep(15.0)
+        if fault == "one is down":
+            await cluster.sleep(5.0)
+            cluster.restart(2)
+        elif fault == "power cut":
+            for number in range(3):
+                cluster.crash(number)
+                cluster.restart(number)
+        await cluster.sleep(20.0)
         for machine in cluster.machines:
             files = machine.memory_disk.seen()
             assert [name for name, data in files.items() if b"personal data" in data] == []
 
-    run_cluster(scenario, 3)
+    # With no entries to spare, a voter that was down gets a snapshot.
+    run_cluster(scenario, 3, settings=tune(microos.Settings.local(), raft={"trailing_bytes": 1024}))

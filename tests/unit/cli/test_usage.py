@@ -103,7 +103,7 @@ def test_an_incomplete_backup_is_saved_but_fails(
     stream.__enter__.return_value = [b"the rest", {"omissions": [], "lacks": ["the events"]}]
     monkeypatch.setattr("microos._cli.target.CommandTarget.client", client)
 
-    assert run(["backup", str(tmp_path / "monday")]) == 1
+    assert run(["backup", str(tmp_path / "monday")]) == 5
 
     assert (tmp_path / "monday").read_bytes() == b"the rest"
     assert "lacks the events" in capsys.readouterr().err

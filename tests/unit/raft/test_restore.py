@@ -129,6 +129,7 @@ def test_of_two_restores_that_overlap_only_one_takes_effect(first_to_finish: int
 
 def test_a_session_from_before_a_restore_only_reaches_the_state_that_was_kept() -> None:
     member = Member()
+    assert not member.state.last_restore.predates(member.session)
     member.finish(member.prepare(backup_of(b"saved")))
 
     assert member.apply(RESTORED, b"late") == SESSION_PREDATES_RESTORE

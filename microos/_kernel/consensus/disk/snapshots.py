@@ -64,6 +64,10 @@ class RaftSnapshots:
         self._may_replace_at = self._clock.now()
         self._erase_up_to = Index(0)
         """The last entry in the files that `erase_applied` wants to be deleted."""
+        restored_at = state_machines.last_restore.index
+        is_covered = self._mark is not None and self._mark.index >= restored_at
+        self._erased_restore = restored_at if is_covered else Index(0)
+        """The index of the latest restore for which `erase_applied` has been called."""
 
         # These two are set by `attach`.
         self._nursery: trio.Nursery
@@ -83,6 +87,11 @@ class RaftSnapshots:
 
     def take_if_due(self, *, is_disk_full: bool) -> None:
         """Start a snapshot if the log has reached its size threshold, or to free up a full disk."""
+        # After a restore, the log's files still hold the backup and the data that it has replaced.
+        # A quiet cluster would keep both long after that data has expired or been deleted.
+        if self._state_machines.last_restore.index != self._erased_restore:
+            self._erased_restore = self._state_machines.last_restore.index
+            self.erase_applied()
         if self._is_taking_snapshot:
             return
         covered = self._mark.index if self._mark else 0
