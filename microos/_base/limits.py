@@ -241,7 +241,10 @@ SEGMENT_BYTES = 8 * MIB
 WAL_BATCH_MAX = 4 * MIB
 SNAPSHOT_CHUNK = 64 * KIB
 SNAPSHOT_MAX = 384 * MIB
-"""The maximum size of a Raft snapshot, which the receiver must buffer in full to validate it."""
+"""The maximum size of a backup and of the state in a Raft snapshot, which is buffered in full.
+
+During a restore, a snapshot also contains the backup (`raft/restore.py`).
+"""
 
 # RPC.
 RPC_CHUNK = 64 * KIB

@@ -592,8 +592,8 @@ class Service:
             timezone: The IANA name of the expression's time zone. Defaults to `TIME_ZONE` in a
                 project with the Django app, and to UTC elsewhere. A fixed time of day runs once
                 even if daylight saving time skips or repeats it.
-            overlap: What to do with a tick while the previous run is unfinished: `"skip"` it, which
-                is the default, or `"allow"` both to run.
+            overlap: What to do with a tick while an earlier run is queued or running: `"skip"` it,
+                which is the default, or `"allow"` both to run.
             catch_up: How many seconds late a tick may be enqueued, at least 10. After an outage,
                 only the last missed tick runs. By default it runs however late it is.
             name: As for `task`. Defaults to the function's name.
