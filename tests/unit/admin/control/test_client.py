@@ -68,6 +68,21 @@ async def test_values_are_returned_unchanged() -> None:
     assert await against(FakeNode(), user) == value
 
 
+@pytest.mark.slow
+async def test_a_bulk_change_may_outlast_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def invoke(*_: object) -> str:
+        await trio.sleep(1.5)
+        return "changed"
+
+    monkeypatch.setattr("microos._admin.registry.AdminOperation.invoke", invoke)
+    monkeypatch.setattr("microos._admin.control.server.HEARTBEAT_INTERVAL", 0.05)
+    monkeypatch.setattr(client_module, "TIMEOUT_GRACE", 0.0)
+
+    result = await against(FakeNode(), lambda client: client.call("task.bulk"), timeout=1.0)
+
+    assert result == "changed"
+
+
 async def test_long_values_are_sent_in_chunks() -> None:
     value = bytes(range(256)) * (limits.RPC_CHUNK // 100)
 
