@@ -256,10 +256,11 @@ class RejectedError(MicroosError):
     """The request was rejected, and retrying it unchanged won't help.
 
     `reason` is `bad_request`, `unknown_endpoint`, `cluster`, `version`, `ended` (a stream has
-    ended) or `needed` (a voter can't leave). Bucket operations also use `no_data_dir`,
-    `bucket_kind`, `not_durable` and `may_evict`. A restore uses `unauthenticated`, and issuing a
-    token without a cluster secret uses `no_secret`. Background tasks use `unknown_task` and, for a
-    task that never started, `cancelled`, `expired` and `dependency`.
+    ended) or `needed` (a voter can't leave). A durable write uses `no_data_dir` if the voters have
+    no data directories. Bucket operations also use `bucket_kind`, `not_durable` and `may_evict`. A
+    restore uses `unauthenticated`, and issuing a token without a cluster secret uses `no_secret`.
+    Background tasks use `unknown_task` and, for a task that never started, `cancelled`, `expired`
+    and `dependency`.
 
     To reject a call, raise this class or your own subclass from a handler. A caller catches your
     subclass with any class of the same name, and otherwise finds it in `error_name` and
