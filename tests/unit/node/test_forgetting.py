@@ -37,6 +37,7 @@ BOUNDED = {
     "CoordinatorDeduplicator._outcomes": "KV_OUTCOMES_MAX",
     "CoordinatorDeduplicator._watermarks": "KV_OUTCOMES_MAX",
     "DurableNames.names": "KV_DURABLE_BUCKETS_MAX",
+    "EventStateMachine._removed": "REMOVED_TOPICS_MAX",
     "EventWriter.check_publishable": "TOPIC_CACHE_SIZE",
     "GossipState.join_outcomes": "BOUNDED_MAX",
     "GossipTable._recent_records": "16 records",
@@ -72,6 +73,7 @@ UNTIL_NEXT_USE = {
     "ReachabilityTester._report",
     "RegistrationTracker._trackers",
     "ReplicatedLog._volatile",
+    "ReplicatedLog._voter_disks",
     "WorkerTable.state",  # The next worker to leave prunes the functions of those before it.
     "_ArchiveWrite.requests",
     "microos._kernel.membership.driver.GossipDriver._save_member_file",
@@ -228,6 +230,9 @@ async def delete_what_is_reported(node: microos.Node) -> None:
     for group in await node.events.groups():
         if not group.consumers:
             await node.events.delete_group(group.name)
+        elif group.dead_letters:
+            await node.events.discard(group.name)
+    await node.tasks.delete_all(check_out, state="failed")
 
 
 async def let_time_pass(nodes: testing.Cluster, seconds: float) -> None:

@@ -7,12 +7,12 @@ import pytest
 from microos._base.encoding.codec import encode
 from microos._base.types import Index, SessionId, Term
 from microos._node.internals import features_of
-from microos.errors import LimitError, NoQuorumError
+from microos.errors import LimitError, NoQuorumError, RejectedError
 from microos.event._groups.commands import Command, GroupCommandApplied, JoinGroup, LeaveGroup
 from microos.event._groups.node_groups import ConsumerGroups
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.raft.entry import CommandStamp
-from tests.support.scenarios.events import SETTINGS, Group, Run, joined, members
+from tests.support.scenarios.events import SETTINGS, Group, Run, joined, members, nothing
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.tuning import set_limits
 
@@ -186,33 +186,39 @@ async def backlog(cluster: Cluster) -> tuple[int, int, int]:
     return group.lag, group.failing, group.dead_letters
 
 
+async def checks(cluster: Cluster) -> set[str]:
+    return {each.check for each in await cluster[0].monitor.findings()}
+
+
 @pytest.mark.parametrize("has_consumer", [True, False])
-def test_an_expired_dead_letter_does_not_count_in_an_empty_log(has_consumer: bool) -> None:
+def test_a_dead_letter_counts_beyond_retention_until_it_is_discarded(has_consumer: bool) -> None:
     group = Group("mailer", attempts=1)
     group.before = fail
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].events.retention(seconds=20)
+        events = cluster[0].events
+        await events.retention(seconds=20)
         await start(cluster, group)
-        await cluster[0].events.topic("order.placed", int).publish(1)
+        await events.topic("order.placed", int).publish(1)
         await cluster.sleep(2.0)
         if not has_consumer:
             await cluster.stop(CLIENT)
-        assert await backlog(cluster) == (0, 0, 1)
 
         await cluster.sleep(40.0)
 
-        assert await backlog(cluster) == (0, 0, 0)
-        assert "dead_letters" not in [each.check for each in await cluster[0].monitor.findings()]
+        assert await backlog(cluster) == (0, 0, 1)
+        assert "dead_letters" in await checks(cluster)
+        assert await events.search("order.placed") == []
+        assert await events.discard("mailer") == 1
+        await cluster.sleep(5.0)
+        assert await events.search("order.placed.dlq") == []
 
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
 
 @pytest.mark.parametrize("request_", ["", "retry_one", "skip"])
-def test_a_failing_event_that_has_expired_counts_only_while_a_consumer_retries_it(
-    request_: str,
-) -> None:
+def test_a_failing_event_outlasts_retention_and_its_consumer(request_: str) -> None:
     group = Group("mailer", attempts=100)
     group.before = fail
 
@@ -222,41 +228,79 @@ def test_a_failing_event_that_has_expired_counts_only_while_a_consumer_retries_i
         await events.retention(seconds=20)
         await start(cluster, group)
         await events.topic("order.placed", int).publish(1)
-        await cluster.sleep(40.0)
-        assert await events.search("order.placed") == []
-        (failing,) = await events.failing("mailer")
-
+        await cluster.sleep(2.0)
         await cluster.stop(CLIENT)
+        await cluster.sleep(40.0)
+        assert await backlog(cluster) == (1, 1, 0)
+        (failing,) = await events.failing("mailer")
+        assert failing.value == 1
+
         if request_:
             assert await getattr(events, request_)("mailer", failing.id)
-        await cluster.sleep(40.0)
-        assert await backlog(cluster) == (0, 0, 0)
-        assert "failing_events" not in [each.check for each in await cluster[0].monitor.findings()]
-
+        group.before = nothing
+        group.runs.clear()
         await start(cluster, group)
-        await cluster.sleep(2.0)
+        await cluster.sleep(5.0)
+
+        assert group.values == ([] if request_ == "skip" else [1])
         assert await backlog(cluster) == (0, 0, 0)
+        assert await events.search("order.placed") == []
 
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
 
-def test_the_lag_of_a_group_without_consumers_leaves_out_its_expired_events() -> None:
+@pytest.mark.slow
+@pytest.mark.guarantee("durable-events", "Abandoned groups")
+def test_after_a_week_without_consumers_a_group_only_keeps_its_dead_letters() -> None:
     group = Group("mailer", attempts=100)
     group.before = fail
 
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await cluster[0].events.retention(seconds=20)
+        events = cluster[0].events
         await start(cluster, group)
-        await cluster[0].events.topic("order.placed", int).publish(1)
-        await cluster.sleep(10.0)
-        await cluster[0].events.topic("order.placed", int).publish(2)
+        await events.topic("order.placed", int).publish_many([1, 2])
+        await cluster.sleep(2.0)
+        first, _ = await events.failing("mailer")
+        await events.skip("mailer", first.id, dead_letter=True)
         await cluster.sleep(2.0)
         await cluster.stop(CLIENT)
+        await events.topic("order.placed", int).publish(3)
+        await let_time_pass(cluster, 6 * DAY)
+        assert await backlog(cluster) == (2, 1, 1)
 
-        for count in (2, 1, 0):
-            assert await backlog(cluster) == (count, count, 0)
-            await cluster.sleep(13.0)
+        await let_time_pass(cluster, 2 * DAY)
+
+        assert await backlog(cluster) == (0, 0, 1)
+        (info,) = await events.groups()
+        assert (info.is_holding, info.lost) == (False, 2)
+        assert await checks(cluster) >= {"events_lost", "dead_letters"}
+        assert len(cluster.logged("event.group_abandoned")) == 1
+        (letter,) = await events.dead_letters("mailer")
+        with pytest.raises(RejectedError, match="no consumer"):
+            await events.retry_one("mailer", letter.id)
+
+        group.before = nothing
+        group.runs.clear()
+        await start(cluster, group)
+        assert await events.retry_one("mailer", letter.id)
+        await cluster.sleep(2.0)
+        assert group.values == [1]
+        assert cluster.logged("event.events_expired")[-1].fields["count"] == 2
+
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS, within=LONG)
+
+
+def test_deleting_a_group_reports_the_work_that_it_gives_up() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await come_and_go(cluster, Group("mailer"))
+        await cluster[0].events.topic("order.placed", int).publish(1)
+
+        await cluster[0].events.delete_group("mailer")
+
+        (line,) = cluster.logged("event.group_deleted")
+        assert (line.fields["lag"], line.fields["dead_letters"]) == (1, 0)
 
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 

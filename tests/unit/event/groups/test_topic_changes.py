@@ -8,6 +8,8 @@ import pytest
 
 from microos import RejectedError, Service
 from tests.support.scenarios.events import SETTINGS
+from tests.support.scenarios.webhooks import received, register, subscriptions, wait_received
+from tests.support.simulator.http_server import SimulatedHttpServer
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -191,3 +193,24 @@ def test_removing_a_topic_reports_its_backlog_and_keeps_its_dead_letters() -> No
         assert await events.dead_letters("mail") == [letter]
 
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
+
+
+@pytest.mark.slow
+def test_a_topic_that_a_webhook_adds_begins_with_its_registration() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        mailer = Mailer(cluster)
+        old, new = (SimulatedHttpServer(cluster, ip) for ip in ("10.9.0.1", "10.9.0.2"))
+        await old.start()
+        await register(cluster, old, id="a", subscriptions=subscriptions(topics=["a"]))
+        await mailer.publish("before", "b", "a")
+        await wait_received(cluster, old, "a before")
+
+        await register(cluster, new, id="a", subscriptions=subscriptions(topics=["a", "b"]))
+        await mailer.publish("starting", "b", "a")
+        await new.start()
+
+        await wait_received(cluster, new, "a starting")
+        assert received(new) == ["b starting", "a starting"]
+
+    run_cluster(scenario, 3, seeds=1)
