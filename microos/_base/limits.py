@@ -435,9 +435,10 @@ EVENT_ERRORS_PER_PARTITION = 16
 """The number of failing events per partition whose last error is recorded in the Raft log."""
 
 DEAD_LETTERS_LISTED = 2048
-"""The number of recent dead letters per group that can be listed, retried and skipped one by one.
+"""The number of recent dead letters per group whose state is remembered even once resolved.
 
-Older ones are still counted, and can be retried or discarded together with the rest of their topic.
+Of the older ones, a group only keeps the positions of those that are unresolved. This also limits
+how many one request lists.
 """
 
 EVENT_AUDIT_RECORDS = 1000
