@@ -403,7 +403,7 @@ def test_age_and_size_retention_hold_for_an_hour() -> None:
 
 
 @pytest.mark.guarantee("durable-events", "Retention")
-def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> None:
+def test_expired_events_are_kept_for_the_one_group_that_has_not_handled_them() -> None:
     slow, fast = Group("slow", 1, timeout=1000.0), Group("fast", 2)
 
     async def stall(run: Run) -> None:
@@ -418,16 +418,12 @@ def test_events_that_expire_before_a_group_has_handled_them_are_reported() -> No
         for _ in range(30):
             await cluster.sleep(1.0)
             await cluster[0].events.topic("other.topic").publish(None)
-        assert (
-            await cluster[0].metrics.cluster("microos_events_expired", group="slow")
-        ).value == 100
+        assert len(await cluster[0].events.search("order.placed", limit=1000)) == 100
+        assert len(await cluster[0].events.search("other.topic")) < 30
 
     cluster = run_cluster(scenario, 3, settings=SETTINGS, services=members(slow, fast))
 
-    (expired,) = [
-        note.what for note in cluster.notes if is_logged(note.what, "event.events_expired")
-    ]
-    assert (expired.fields["group"], expired.fields["count"]) == ("slow", 100)
+    assert not cluster.logged("event.events_expired")
 
 
 # System events.

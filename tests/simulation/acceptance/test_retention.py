@@ -227,7 +227,7 @@ def test_a_failover_during_a_write_still_uses_the_monotonic_clock() -> None:
     run_cluster(scenario, 3)
 
 
-def test_a_restore_brings_back_dead_letters_that_had_expired() -> None:
+def test_a_restore_brings_back_dead_letters_that_were_discarded() -> None:
     service = Service("mailer")
 
     @service.on("reset", group="mailer", durable=True, attempts=1)
@@ -239,8 +239,9 @@ def test_a_restore_brings_back_dead_letters_that_had_expired() -> None:
         await cluster[0].events.topic("reset", str).publish(SECRET)
         await cluster.sleep(3.0)
         backup = await cluster[0].backup(events=True)
+        await cluster[0].events.discard("mailer")
         await switch_off(cluster, "pause", 2 * DAY)
-        assert not await cluster[0].events.dead_letters("mailer")
+        assert not await cluster[0].events.search("reset.dlq")
 
         await cluster[0].restore(backup)
 
@@ -261,27 +262,6 @@ def test_events_from_both_sides_of_an_earlier_restart_expire_together() -> None:
         assert await values(cluster[0]) == []
 
     run_cluster(scenario, 1, within=LONG)
-
-
-def test_a_group_is_told_about_the_events_that_expired_during_downtime() -> None:
-    service = Service("mailer")
-
-    @service.on("reset", group="mailer", durable=True)
-    async def send(address: str) -> None:
-        pass
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        await cluster.sleep(2.0)
-        cluster.deploy(0)
-        await switch_off(cluster, "stop", 1.0)
-        await cluster[0].events.topic("reset", str).publish(SECRET)
-
-        await switch_off(cluster, "stop", 2 * DAY)
-
-        await cluster.wait_until(lambda: bool(cluster.logged("event.events_expired")), 5.0)
-
-    run_cluster(scenario, 1, services=lambda _: [service], within=LONG)
 
 
 @pytest.mark.slow

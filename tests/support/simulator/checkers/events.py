@@ -8,6 +8,7 @@
 | event.order | an event is delivered only after all earlier ones with its key are processed |
 | event.overlap | two events with the same key are never processed concurrently |
 | event.reported | committed offsets cover only events that were handled, dead-lettered or skipped |
+| event.kept | retention removes no event that a group with a firm hold has yet to process |
 | event.resolved | a dead letter is never both skipped and republished |
 | event.blocked | a partition with pending events never stays idle for long |
 | event.missing | at the end, each node can read all events |
@@ -18,6 +19,7 @@ The checker tracks the committed log, so it sees each event as soon as one membe
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from math import inf
 from typing import Protocol
 
 import msgspec
@@ -29,9 +31,10 @@ from microos.event._groups.commands import Command as GroupCommand
 from microos.event._groups.commands import CommitOffsets, JoinGroup, ResolveFailing
 from microos.event._groups.state_machine import GroupChanged, GroupStateMachine
 from microos.event._log import state_machine as event_state_machine
-from microos.event._log.state_machine import ChunkRemoved, PublishEvents, PublishResult
+from microos.event._log.chunk import decode_chunk
+from microos.event._log.state_machine import ChunkExpired, ChunkRemoved, PublishEvents, PublishResult, ThinChunks
 from microos.event._record import FAILED_GROUP, PARTITIONS, EventRecord, decode_record, key_hash
-from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
+from microos.event._topic import DEAD_LETTER_SUFFIX, is_broker_topic, topic_matches
 from microos.raft.composite import ApplyResult
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
 from microos.testing._sim.simulation import SECOND, Simulation
@@ -73,6 +76,8 @@ class _Group:
         self.active_ns = [0] * PARTITIONS
         """When each partition last started or finished an event, or was assigned."""
         self.owners: list[ConsumerId | None] = [None] * PARTITIONS
+        self.holds_after = inf
+        """The events up to this position had expired before the group was created."""
 
     def add(self, event: _Event, now: int) -> None:
         if any(topic_matches(pattern, event.topic) for pattern in self.patterns):
@@ -133,7 +138,10 @@ class EventChecker:
                     self._published(record, position)
             for _, event in done.events:
                 if isinstance(event, ChunkRemoved):
-                    self._removed(event.closed.last)
+                    self._removed(event.closed.first, event.closed.last, body)
+                elif isinstance(event, ChunkExpired):
+                    for group in self._groups.values():
+                        group.holds_after = min(group.holds_after, event.closed.first - 1)
         elif command.state_machine == group_state_machine.NUMBER:
             change = _decode_group_command(command.body)
             if isinstance(change, JoinGroup) and change.group in self._group_state.groups:
@@ -171,13 +179,23 @@ class EventChecker:
             self._republished.append((record.metadata[FAILED_GROUP], letter))
             self._sim.sometimes("event.republished")
 
-    def _removed(self, last: int) -> None:
-        """Drop the events that are no longer retained."""
-        for position in [position for position in self._events if position <= last]:
+    def _removed(self, first: int, last: int, cause: event_state_machine.Command) -> None:
+        """Drop a chunk's events, except for those that its replacement has."""
+        is_thinning = isinstance(cause, ThinChunks)
+        kept: set[int] = set()
+        if isinstance(cause, ThinChunks) and cause.kept:
+            kept = {stored.position for stored in decode_chunk(cause.kept)}
+            self._sim.sometimes("event.kept")
+        for position in [at for at in self._events if first <= at <= last and at not in kept]:
             event = self._events.pop(position)
-            for group in self._groups.values():
-                if group.open[event.key % PARTITIONS].pop(position, None) is not None:
-                    self._sim.sometimes("event.expired")
+            for name, group in self._groups.items():
+                if group.open[event.key % PARTITIONS].pop(position, None) is None:
+                    continue
+                self._sim.sometimes("event.expired")
+                state = self._group_state.groups.get(name)
+                is_firm = state and state.hold == "firm" and is_broker_topic(event.topic)
+                if is_thinning and is_firm and position > group.holds_after:
+                    self._fail("safety", "kept", f"{position} is removed, but {name} needs it")
 
     def _joined(self, join: JoinGroup) -> None:
         if join.group not in self._groups:
