@@ -573,7 +573,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 reason="quota",
             )
         if self._full_shares or self._expired_count > UNTHINNED_MAX:
-            # A group finishes events through dead letters and their retries, so those pass.
+            # Dead letters and their retries finish a group's events, so they always pass.
             new_work = [event.topic for event, _ in new if not is_redelivery(event)]
             for topic in filter(is_broker_topic, dict.fromkeys(new_work)):
                 self._require_room_to_keep(topic)

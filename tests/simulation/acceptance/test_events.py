@@ -19,7 +19,6 @@ from microos.errors import LimitError, MicroosError, NoQuorumError, UnavailableE
 from microos.service import HandlerCall
 from microos.settings import Settings
 from microos.trace import headers
-from tests.support.log_events import is_logged
 from tests.support.scenarios.events import (
     SETTINGS,
     TTL,

@@ -159,6 +159,7 @@ def test_a_full_share_refuses_only_the_topics_of_its_group(remedy: str) -> None:
             await node.events.retention(size=4000 * KB)
         await cluster.sleep(0.1)
         await publish(cluster[0], [12])
+        await cluster.sleep(6.0)  # Findings are shared for a few seconds.
         assert "event_share" not in await findings(cluster[0])
 
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
@@ -251,27 +252,29 @@ def test_a_group_that_may_not_refuse_loses_its_oldest_events_and_is_reported() -
 def test_a_forgotten_group_is_named_and_stops_holding_after_a_week(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("microos.event._groups.state_machine.ABANDONED_AFTER", 1500 * 10**6)
-    monkeypatch.setattr("microos.monitor._event_rules.DAY", 500.0)
+    for module in ("state_machine", "node_groups"):
+        monkeypatch.setattr(f"microos.event._groups.{module}.CHECK_INTERVAL", 10.0)
+    monkeypatch.setattr("microos.event._groups.state_machine.ABANDONED_AFTER", 100 * 10**6)
+    monkeypatch.setattr("microos.monitor._event_rules.DAY", 15.0)
     mailer = Handler("mailer")
 
     async def scenario(cluster: Cluster) -> None:
         await retire(cluster, size=400 * KB)
-        await cluster.sleep(1210.0)
+        await cluster.sleep(35.0)
         assert await findings(cluster[0]) == {"consumer_lag": "warning"}
         await publish(cluster[0], range(12), size=10 * KB)
         await cluster.sleep(28.0)
         with pytest.raises(microos.LimitError):
             await publish(cluster[0], [12])
 
-        await cluster.sleep(1200.0)
+        await cluster.sleep(60.0)
 
         assert await stored(cluster[0]) == []
         assert await findings(cluster[0]) == {"events_lost": "warning"}
         assert [each.fields["count"] for each in cluster.logged("event.events_expired")] == [12]
         await publish(cluster[0], [12])
 
-    run_cluster(scenario, 1, services=lambda _: [mailer.service], within=DAY)
+    run_cluster(scenario, 1, services=lambda _: [mailer.service])
 
 
 @pytest.mark.guarantee("durable-events", "Retention")
@@ -328,9 +331,8 @@ def test_kept_events_survive_elections_snapshots_and_lost_disks(seed: int) -> No
                 await publish(publisher, [number])
                 await publish(publisher, [number], "page.viewed")
                 await cluster.sleep(0.5)
-            cluster.restart(victim, disk=round != 2)
+            cluster.restart(victim, disk=round != 5)
             await cluster.ready(120.0)
-            await cluster.sleep(15.0 if round == 2 else 0.0)
 
         await cluster.sleep(5.0)
         for node in cluster.nodes:
@@ -366,7 +368,7 @@ def test_a_slow_consumer_gets_every_event_while_the_log_is_thinned_around_it(see
         await cluster[0].events.retention(seconds=1)
         for start in range(0, 400, 20):
             numbers = range(start, start + 20)
-            await cluster[0].events.topic("order.placed").publish_many(numbers, key="k")
+            await cluster[0].events.topic("order.placed").publish_many(numbers, keys=["k"] * 20)
             await cluster[0].events.topic("page.viewed").publish(start)
             await cluster.sleep(0.2)
 

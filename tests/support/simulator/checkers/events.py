@@ -32,7 +32,13 @@ from microos.event._groups.commands import CommitOffsets, JoinGroup, ResolveFail
 from microos.event._groups.state_machine import GroupChanged, GroupStateMachine
 from microos.event._log import state_machine as event_state_machine
 from microos.event._log.chunk import decode_chunk
-from microos.event._log.state_machine import ChunkExpired, ChunkRemoved, PublishEvents, PublishResult, ThinChunks
+from microos.event._log.state_machine import (
+    ChunkExpired,
+    ChunkRemoved,
+    PublishEvents,
+    PublishResult,
+    ThinChunks,
+)
 from microos.event._record import FAILED_GROUP, PARTITIONS, EventRecord, decode_record, key_hash
 from microos.event._topic import DEAD_LETTER_SUFFIX, is_broker_topic, topic_matches
 from microos.raft.composite import ApplyResult

@@ -144,7 +144,7 @@ async def leave_backlog(cluster: Cluster) -> EventLog:
         await cluster[0].events.topic("order.placed").publish(number)
         await cluster[0].events.topic("page.viewed").publish(number)
         await cluster.sleep(5.0)
-    log = features_of(cluster[0]).events.log
+    log = features_of(cluster[0]).event_parts.log
     assert log is not None
     return log
 
