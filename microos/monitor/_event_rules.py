@@ -10,7 +10,7 @@ from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LAG_MAX
 from microos.event._log.kept import share_advice
 from microos.event._store import GAP_ADVICE
-from microos.monitor._findings import Finding, format_names, pluralize
+from microos.monitor._findings import Finding, Level, format_names, pluralize
 from microos.monitor._snapshot import DATA_LOSS_WINDOW, ClusterSnapshot
 
 CATCH_UP_TIME = 300.0
@@ -65,7 +65,7 @@ def _check_shares(snapshot: ClusterSnapshot) -> Iterator[Finding]:
 def _check_losses(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for group in snapshot.groups:
         lost = f"{pluralize(group.lost, 'event')} that it had yet to finish"
-        if not group.is_holding:
+        if not group.is_holding and (group.lost or group.lag):
             problem = (
                 f"consumer group {group.name} has had no consumer for a week, so it loses its "
                 f"unhandled events as they expire; it has lost {lost}"
@@ -142,15 +142,17 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         # An event that keeps failing would be the oldest, and so make the group look as if it were
         # falling behind. `_check_failing_events` reports it instead.
         is_age_meaningful = has_waiting_event and not group.stuck
-        if not group.is_holding:
+        if not group.is_holding and (group.lost or group.lag):
             continue  # `_check_losses` reports it.
+        level: Level = "warning"
         if group.idle >= DAY:
             # A release may have renamed the group. Name it long before that costs any events.
             problem = (
                 f"no running service has declared consumer group {group.name} for "
                 f"{pluralize(int(group.idle // DAY), 'day')}; it has a lag of "
-                f"{pluralize(group.lag, 'event')}, and starts to lose its events after a week"
+                f"{pluralize(group.lag, 'event')}, and holds its events for a week at most"
             )
+            level = "warning" if group.lag else "info"
             advice = _start_or_delete(group)
         elif group.lag and not group.consumers:
             problem = (
@@ -168,11 +170,17 @@ def _check_lag(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 f"check whether a handler hangs on {format_names(group.consumers)}; if they "
                 "are only slow, start more instances of the consuming service"
             )
+            if group.added_patterns:
+                advice = (
+                    f"a new release adds {format_names(group.added_patterns)}, whose events wait "
+                    f"until the old consumers on {format_names(group.consumers)} have stopped; "
+                    "finish the rollout"
+                )
         else:
             continue
         yield Finding(
             "consumer_lag",
-            "warning",
+            level,
             kind="group",
             subject=group.name,
             problem=problem,

@@ -368,7 +368,7 @@ EXEMPT = {
         AdvanceTasks CheckpointSession DataLoss DiscardChunks DurableTick ExpireSessions FenceSlots
         PausePublishing PauseRing ProposeRingEpoch RaiseClusterVersion RecordWallClock RemoveOrphan
         ReplacedHistory RestoreRing ResumeRing ResumeTtlClock SettleDelayedEvents SettleSlots
-        CheckHolds RecordLoss
+        CheckHolds RecordLoss SetShare ThinChunks
         ExpireCredentials ExpireEvents ExpireTasks UpdateDataHolders UpdateInventory
     """,
     "it only touches tables whose size has a limit of its own": """

@@ -102,6 +102,12 @@ class EventChunk:
         topics = list(self.topics)
         return zip(map(topics.__getitem__, self._numbers), self, strict=True)
 
+    def topic_ends(self) -> dict[str, int]:
+        """Return the position of each topic's last event."""
+        topics = list(self.topics)
+        ends = dict(zip(self._numbers, self._positions, strict=True))
+        return {topics[number]: position for number, position in ends.items()}
+
     def topic_sizes(self) -> dict[str, int]:
         """Return the total size of each topic's events in bytes."""
         sizes = dict.fromkeys(self.topics, 0)

@@ -52,11 +52,13 @@ class RemovedTopics(msgspec.Struct, array_like=True):
     """Each topic's position, and when it was last noted, in that order."""
     others: int = 0
     """An upper bound for the topics that we no longer list."""
+    newest_listed: int = 0
 
     def add(self, positions: Mapping[str, int], now: float) -> None:
         for topic, position in positions.items():
             known, _ = self.topics.pop(topic, (0, now))
             self.topics[topic] = max(known, position), now
+            self.newest_listed = max(self.newest_listed, position)
         for topic, (position, noted_at) in list(self.topics.items()):
             if len(self.topics) <= REMOVED_TOPICS_MAX and now - noted_at < REMOVED_TOPICS_AGE:
                 break
@@ -66,7 +68,8 @@ class RemovedTopics(msgspec.Struct, array_like=True):
     def newest(self, patterns: tuple[str, ...], after: int) -> int:
         """Return the position of the newest removed event after another, or 0 if there is none."""
         newest = max(after, self.others)
-        for topic, (position, _) in self.topics.items():
-            if position > newest and matches_any(patterns, topic):
-                newest = position
+        if newest < self.newest_listed:  # This is an optimization for the readers that keep up.
+            for topic, (position, _) in self.topics.items():
+                if position > newest and matches_any(patterns, topic):
+                    newest = position
         return newest if newest > after else 0

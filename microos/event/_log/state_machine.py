@@ -563,7 +563,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             )
 
     def _require_space(self, new: list[tuple[EventRecord, int]]) -> None:
-        """Reject events, given with their sizes, if the disks, a share or a quota lack the space."""
+        """Reject events, given with their sizes, if the disks, a share or a quota lack room."""
         if new and self.is_paused:
             raise LimitError(
                 "cannot store new events: the disk is nearly full on a majority of the voters, and "

@@ -112,11 +112,18 @@ class _Remainder(msgspec.Struct):
         is_small = self.chunk.size + size <= MERGED_BYTES and len(self.old) < CHUNKS_PER_COMMAND
         return is_small and len({*self.chunk.topics, *topics}) <= CHUNK_TOPICS
 
+    def may_take(self, other: _Remainder) -> bool:
+        # An intact chunk isn't rewritten just to save the command that removes its neighbor.
+        is_useful = (len(self.chunk) > 0) == (len(other.chunk) > 0)
+        is_useful |= bool(self.removed and other.removed)
+        return is_useful and self.has_room_for(other.chunk.size, other.chunk.topics)
+
     def extend(self, other: _Remainder) -> None:
-        merged = EventChunk()  # Ours may be the original, which readers are using.
-        for topic, stored in (*self.chunk.with_topics(), *other.chunk.with_topics()):
-            merged.add(topic, stored)
-        self.chunk = merged
+        if len(other.chunk):
+            merged = EventChunk()  # Ours may be the original, which readers are using.
+            for topic, stored in (*self.chunk.with_topics(), *other.chunk.with_topics()):
+                merged.add(topic, stored)
+            self.chunk = merged
         self.old += other.old
         self.removed |= other.removed
         self.dropped += other.dropped
@@ -229,7 +236,7 @@ class ChunkThinner:
             remainder = None
             if is_stale or has_small_neighbor:
                 remainder = await self._read(closed, lambda name: share - newer[name])
-            if run and remainder and run.has_room_for(remainder.chunk.size, remainder.chunk.topics):
+            if run and remainder and run.may_take(remainder):
                 run.extend(remainder)
                 continue
             if run is not None:
@@ -244,7 +251,7 @@ class ChunkThinner:
     def _may_merge(self, chunks: list[ClosedChunk], index: int, run: _Remainder | None) -> bool:
         """Return whether a chunk fits together with what precedes it, or with the next one."""
         closed = chunks[index]
-        if run is not None and run.has_room_for(closed.size, closed.topics):
+        if run is not None and len(run.chunk) and run.has_room_for(closed.size, closed.topics):
             return True
         if index + 1 == len(chunks) or closed.size + chunks[index + 1].size > MERGED_BYTES:
             return False
@@ -281,15 +288,18 @@ class ChunkThinner:
             removed = dict.fromkeys(closed.topics, last)
             return _Remainder([closed], EventChunk(), _Survey(), version, removed)
 
-        sieve = ChunkSieve(chunk, self._log.retention.size)
+        sieve = None
         marks = {}
         for name in list(self._groups.groups):
             await trio.lowlevel.checkpoint()  # Each group can take tens of milliseconds.
             hold = self._hold(name)
             if hold is None or not hold.may_need(first, last, closed.topics):
                 continue
+            sieve = sieve or ChunkSieve(chunk, self._log.retention.size)
             if sieve.add(name, hold, room(name)):
                 marks[name] = hold.mark(first, last)
+        if sieve is None:  # This is an optimization for the usual case, in which nobody is behind.
+            return _Remainder([closed], EventChunk(), _Survey(), version, chunk.topic_ends())
         rest, dropped, removed = sieve.split()
         survey = _Survey(marks, sieve.claimed)
         return _Remainder([closed], rest, survey, version, removed, [dropped])

@@ -261,7 +261,7 @@ def test_a_forgotten_group_is_named_and_stops_holding_after_a_week(
     async def scenario(cluster: Cluster) -> None:
         await retire(cluster, size=400 * KB)
         await cluster.sleep(35.0)
-        assert await findings(cluster[0]) == {"consumer_lag": "warning"}
+        assert await findings(cluster[0]) == {"consumer_lag": "info"}
         await publish(cluster[0], range(12), size=10 * KB)
         await cluster.sleep(28.0)
         with pytest.raises(microos.LimitError):

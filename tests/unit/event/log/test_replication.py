@@ -24,7 +24,8 @@ SETTINGS = tune(
     raft={"snapshot_after_entries": 10, "trailing_bytes": 0},
 )
 COUNT = 60
-DIRECTORIES = pytest.mark.parametrize("disk", [{}, {"data_dir": None}], ids=["disk", "memory"])
+IN_MEMORY: dict[str, Any] = {"data_dir": None, "kv": {"require_data_dir": False}}
+DIRECTORIES = pytest.mark.parametrize("disk", [{}, IN_MEMORY], ids=["disk", "memory"])
 
 
 @pytest.fixture(autouse=True)
@@ -124,11 +125,11 @@ def test_a_node_without_a_data_directory_takes_the_newest_events(
     monkeypatch.setattr(limits, "EVENTS_IN_MEMORY", 500)
 
     async def scenario(cluster: Cluster) -> None:
-        await start(cluster, [0], data_dir=None)
+        await start(cluster, [0], **IN_MEMORY)
         await publish(cluster)
         retained = await events(cluster, 0)
         assert 2 < len(retained) < COUNT
-        await start(cluster, [1], data_dir=None)
+        await start(cluster, [1], **IN_MEMORY)
 
         await cluster.stop(0)
 
