@@ -47,7 +47,9 @@ def test_nothing_is_skipped_after_the_providers_disks_were_rolled_back(
         await trio.sleep(10)
 
         assert await stored(eu) == list(range(10 + count))
-        assert len({each.id for each in await eu[0].events.search("order.*", limit=100)}) == 10 + count
+        assert (
+            len({each.id for each in await eu[0].events.search("order.*", limit=100)}) == 10 + count
+        )
 
 
 def test_a_full_share_holds_up_only_the_copies_on_its_topics(seed: int) -> None:

@@ -61,6 +61,7 @@ async def redeploy(cluster: Cluster, number: int, *handlers: Handler) -> None:
 async def retire(cluster: Cluster, *, size: int | None = None, number: int = 0) -> None:
     """Let the groups be created, stop their consumers, and make events expire after 24 seconds."""
     await cluster.ready()
+    await cluster[number].wait_ready()
     await cluster[0].events.retention(seconds=24, size=size)
     await redeploy(cluster, number)
 

@@ -135,6 +135,7 @@ def test_a_topic_that_is_no_longer_listed_counts_as_missed() -> None:
 async def leave_backlog(cluster: Cluster) -> EventLog:
     """Leave the orders 0 to 2 unhandled, each in a chunk of its own that expires in a minute."""
     await cluster.ready()
+    await cluster[0].wait_ready()
     await cluster.stop(0)
     cluster.deploy(0)
     await cluster.open(0)
