@@ -243,16 +243,16 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
     def _apply_all(
         self, operations: tuple[TaskOperation, ...], session: SessionId
     ) -> Iterator[Verdict]:
-        refusal: Verdict | None = None
+        rejection: Verdict | None = None
         for operation in operations:
             if not isinstance(operation, DelayEvent):
                 must_wait = self._entry.has_worked_enough
                 yield "deferred" if must_wait else self._apply(operation, session)
                 continue
             # `publish_many` reports that a prefix was stored, so a small event must not slip in.
-            verdict = refusal or self._delayed_events.add(operation)
+            verdict = rejection or self._delayed_events.add(operation)
             if verdict in NO_ROOM:
-                refusal = verdict
+                rejection = verdict
             yield verdict
 
     def _apply(self, operation: TaskOperation, session: SessionId) -> Verdict:

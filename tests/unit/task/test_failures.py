@@ -66,7 +66,7 @@ def test_neither_time_nor_a_full_store_removes_a_failure() -> None:
     fail(driver, "failed", size=100)
     for id, flag in ("declared", "has_declared_error"), ("celery", "is_handled"):
         driver.enqueue(id)
-        driver.finish(id, "rejected", **{flag: True})
+        driver.finish(id, "rejected", NAME, **{flag: True})
 
     driver.advance(2 * TTL)
     assert ids_in(driver, "failed") == ["failed"]
@@ -140,7 +140,7 @@ def test_failures_refuse_only_new_tasks_of_their_own_function() -> None:
 
 def test_the_failure_of_a_full_backlog_leaves_room_for_others_and_for_retries() -> None:
     driver = with_worker()
-    ids = []
+    ids: list[str] = []
     while driver.enqueue(id := str(len(ids))) == "done":
         ids.append(id)
 
@@ -267,7 +267,7 @@ def test_new_ids_are_refused_rather_than_recent_ones_forgotten(ttl: float) -> No
     driver = with_worker()
     driver.limits = TaskLimits(2000, ttl, remembered_ids=5)
     driver.advance()
-    ids = []
+    ids: list[str] = []
     while (verdict := driver.enqueue(id := str(len(ids)))) == "done":
         driver.finish(id)
         ids.append(id)
@@ -306,13 +306,13 @@ def test_doctor_warns_before_failures_refuse_a_function_and_a_retry_frees_it() -
         nonlocal is_down
         await cluster.ready()
         node = cluster[0]
-        levels = []
+        levels: list[str] = []
         with pytest.raises(LimitError, match=re.escape("task bulk retry mailer.send failed")):
             for _ in range(20):
                 await node.tasks.enqueue(send, "x" * 50_000)
                 await cluster.sleep(6.0)
                 findings = await node.monitor.findings()
-                levels += [each.level for each in findings if each.check == "task_quota"] or [""]
+                levels.append("".join(x.level for x in findings if x.check == "task_quota"))
         assert levels == ["", "", "warning", "warning", "warning", "critical"]
 
         is_down = False
