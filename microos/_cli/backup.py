@@ -16,7 +16,7 @@ from microos._cli.target import CommandTarget, click
 from microos.errors import IncompleteBackupError, StorageError
 
 RESTORE_TIMEOUT = 30.0
-"""The minimum timeout for `microos restore` in seconds, allowing for the upload."""
+"""The minimum timeout for `microos restore` in seconds, allowing for an election or two."""
 
 
 @custom("backup")

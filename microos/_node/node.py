@@ -619,7 +619,8 @@ class Node(NodeHandle):
             allow_unauthenticated: If true, a cluster with a secret also accepts a backup that is
                 not encrypted. Someone else could have forged such a file, including its accounts.
                 Defaults to false.
-            timeout: Seconds to wait for the restore. Defaults to 30.
+            timeout: Seconds to wait, not counting the time in which the upload of a large backup
+                makes progress. Defaults to 30.
 
         Returns:
             A description of each kind of data that the backup lacks, which is also logged. It is

@@ -166,6 +166,8 @@ class _Restorer:
         self._numbers = numbers
         self._ends_epoch = ends_epoch
         self._deadline = deadline
+        self._furthest = 0
+        """The offset of the last piece that any attempt has uploaded."""
 
     async def run(self) -> None:
         while True:
@@ -209,7 +211,12 @@ class _Restorer:
             for start in range(0, len(self._upload), PIECE_BYTES):
                 data = self._upload[start : start + PIECE_BYTES]
                 piece = UploadPiece(upload_id, self._ends_epoch, data)
+                sent_at = self._clock.now()
                 await execute(piece, timeout=self._time_left())
+                # No default timeout suits every size and link, so progress doesn't use it up.
+                if start > self._furthest:
+                    self._furthest = start
+                    self._deadline += self._clock.now() - sent_at
             return await self._submit(PauseWrites(self._numbers))
         except UncertainError as error:
             raise NoQuorumError(str(error)) from error

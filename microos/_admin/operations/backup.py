@@ -95,7 +95,12 @@ class Restored(Struct):
 
 # The backup is uploaded in chunks, so that the node can authorize the client before buffering a
 # large amount of data.
-@operation("restore", scope=ADMIN, confirm="the cluster's current data will be overwritten")
+@operation(
+    "restore",
+    scope=ADMIN,
+    confirm="the cluster's current data will be overwritten",
+    is_batched=True,
+)
 async def restore(
     node: Node,
     *,

@@ -172,6 +172,24 @@ def test_failing_disks_only_delay_a_restore(voters: list[int], fault: str) -> No
     run_cluster(scenario, 3)
 
 
+def test_an_upload_that_makes_progress_may_outlast_the_timeout() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for number in range(12):
+            await orders(cluster[0]).put(str(number), "x" * 500_000)
+        backup = await take_backup(cluster)
+        for number in range(3):
+            cluster.throttle(number, 1_000_000)
+        began = cluster.now
+
+        await cluster[cluster.leader()].restore(backup, timeout=3.0)
+
+        assert cluster.now > began + 3.0
+        assert await markers(cluster) == {"saved"}
+
+    run_cluster(scenario, 3)
+
+
 def test_a_backup_that_would_fill_the_disks_is_refused() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
