@@ -29,16 +29,20 @@ class TaskSettings(Section, frozen=True, kw_only=True):
     quota: _TaskQuota = limits.TASK_QUOTA
     """The combined quota in bytes for tasks, their results and delayed events, up to 128 MiB. Each
     task incurs about 400 bytes of overhead in addition to its arguments and result. One function's
-    unfinished tasks may use 7/8 of what the others leave. Set the same quota on every node that can
-    become a voter. Lowering it never removes an unfinished task.
+    waiting and running tasks may use 7/8 of what the others leave. Its failed tasks have room for a
+    quarter of the quota, in a separate reserve. Set the same quota on every node that can become a
+    voter. Lowering it never removes an unfinished or failed task.
     """
 
     result_ttl: Seconds = limits.TASK_RESULT_TTL
-    """Seconds for which a finished task keeps its status and result, and its ID stays taken."""
+    """Seconds for which a finished task keeps its status and result, and its ID stays taken. A
+    failed task frees its ID then too, but stays until it is retried or deleted.
+    """
 
     remembered_ids: _IdCount = limits.TASK_IDS
     """How many finished tasks keep their ID and outcome after their details had to make room. Each
-    takes 25 bytes outside of the quota. As many generated IDs are remembered separately.
+    takes 25 bytes outside of the quota. As many generated IDs are remembered separately. If your
+    own IDs of the last hour exceed this, new ones are refused.
     """
 
     only: tuple[str, ...] = ()
