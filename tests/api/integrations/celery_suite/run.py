@@ -54,6 +54,7 @@ def run_suite(broker: str, *options: str) -> dict[str, str]:
         if broker == "microos":
             microos = Path(sys.executable).with_name("microos")
             serve = [str(microos), "run", f"{PACKAGE}.worker:app", "--bind", address]
+            serve += ["--data-dir", str(folder / "data")]
             worker = subprocess.Popen(serve, cwd=folder, env=environment, stdout=2)
             stack.callback(worker.wait, 2 * TIMEOUT)
             stack.callback(worker.terminate)
