@@ -80,7 +80,7 @@ def rows_left_by(folder: Path, kind: str, name: str, settings: str) -> Iterator[
         ("service", "DATA_DIR=data", "DATA_DIR=data", [0, 0]),
         ("web", "", "", [3, 3]),
         ("web", "DATA_DIR=data", "", [0, 3]),
-        ("web", "BIND={0}", "NODE={0}", [0, 0]),
+        ("web", "BIND={0} KV__REQUIRE_DATA_DIR=false", "NODE={0}", [0, 0]),
         ("script", "DATA_DIR=data AGENT=true", "DATA_DIR=data", [3, 3]),
         ("script", "BIND={0} SEEDS={0}", "NODE={0}", [3, 3]),
     ],
@@ -137,7 +137,7 @@ def replace_and_cancel(parent: int) -> list[str | bool]:
 
 if __name__ == "__main__":
     table.create(engine)
-    with microos.blocking.open(depot) as node:
+    with microos.blocking.open(depot, settings=microos.Settings.load(data_dir="data")) as node:
         node.wait_ready(60)
         node.db.outbox(engine, table)
         older = node.tasks.enqueue(ship, id="o-1", delay=3600)
