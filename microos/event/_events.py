@@ -459,9 +459,10 @@ class Events(Handle):
         Kafka's own configuration governs the rest.
 
         Args:
-            seconds: How long events are retained, at least 1. A new cluster uses 24 hours.
-            size: The size in bytes above which the oldest events are removed, from 1 byte to
-                4 GiB. A new cluster uses 1 GiB.
+            seconds: The age at which events expire, at least 1. A new cluster uses 24 hours. A
+                consumer group keeps the expired events that it still needs.
+            size: The size in bytes above which the oldest events expire, from 1 byte to 4 GiB. A
+                new cluster uses 1 GiB. Each group may keep a quarter as much again.
             quotas: A mapping from topic names to size limits in bytes. A topic that reaches its
                 quota rejects new events. Pass 0 to remove a topic's quota.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.

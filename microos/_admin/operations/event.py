@@ -517,7 +517,7 @@ def _show_retention(policy: Any, _: Arguments) -> Output:
     "event.retention",
     scope="microos:event:write",
     http="PUT /retention",
-    confirm="events that exceed the new retention limits will be deleted",
+    confirm="events that exceed the new retention limits will be deleted, unless a group keeps them",
     confirm_if=lambda given: given["seconds"] is not None or given["size"] is not None,
     show=_show_retention,
 )
@@ -535,8 +535,8 @@ async def set_retention(
     a change requires the scope `microos:admin`.
 
     Args:
-        seconds: Delete events that are older than this duration.
-        size: Delete the oldest events when the total size exceeds this limit, at most 4GiB.
+        seconds: Let events expire at this age; groups keep those that they still need.
+        size: Let the oldest events expire when the total size exceeds this limit, at most 4GiB.
         quotas: Reject new events for TOPIC once the topic's size reaches SIZE; 0 removes the quota.
 
     Examples:
