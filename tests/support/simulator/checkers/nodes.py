@@ -32,6 +32,7 @@ from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.diagnostics import BecameLeader, CommitAdvanced
 from microos.raft.entry import RaftEntry
+from microos.raft.restore import UploadStateMachine
 from microos.ring.core import StoreCore
 from microos.settings import GossipSettings
 from microos.sync._messages import LockGranted, LockLost
@@ -99,6 +100,7 @@ class NodesChecker(LogChecker):
             PeeringStateMachine(),
             tasks,
             TaskAuditStateMachine(),
+            UploadStateMachine(),
         )
         super().__init__(sim, CompositeStateMachine(EPOCH, state_machines))
         self.platform = platform
