@@ -517,7 +517,7 @@ def _show_retention(policy: Any, _: Arguments) -> Output:
     "event.retention",
     scope="microos:event:write",
     http="PUT /retention",
-    confirm="events that exceed the new retention limits will be deleted, unless a group keeps them",
+    confirm="events beyond the new retention limits will be deleted, unless a group keeps them",
     confirm_if=lambda given: given["seconds"] is not None or given["size"] is not None,
     show=_show_retention,
 )

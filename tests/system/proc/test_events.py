@@ -133,7 +133,8 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
         eventually(lambda: group()["lag"] == 0, "everything is handled")
         expected = {"name": "mailer", "patterns": ["mail.*"], "consumers": ["mailer-1"]}
         counts = dict.fromkeys(("lag", "failing", "stuck", "dead_letters", "oldest"), 0)
-        assert group() == {**expected, **counts, "service": "mailer", "ejected": []}
+        hold = {"added_patterns": [], "idle": 0, "is_holding": True, "lost": 0, "lost_at": 0}
+        assert group() == {**expected, **counts, **hold, "service": "mailer", "ejected": []}
         rejected = event("delete-group mailer --yes")
         assert (rejected[0], "consumers" in rejected[2]) == (5, True)
     assert handled == ["hello"]
