@@ -55,7 +55,7 @@ from microos.raft.state_machine import CommandRejected
 if TYPE_CHECKING:
     from microos._node.features import Features
 
-PIECE_BYTES = 512 * limits.KIB
+PIECE_BYTES = 256 * limits.KIB
 """The size of one command. They go one at a time, so that other writes aren't held up."""
 
 COPIES_ON_DISK = 3

@@ -44,7 +44,7 @@ from microos.raft.restore import (
     UploadStateMachine,
     WritePause,
     decode_replacement,
-    refusal,
+    rejection_for,
 )
 from microos.raft.sessions import (
     CheckpointSession,
@@ -264,8 +264,8 @@ class CompositeStateMachine:
                 )
             return self._apply_system_command(body, stamp, events)
 
-        if refused := refusal(command, self.time, self._pause, self.last_restore):
-            return refused
+        if rejection := rejection_for(command, self.time, self._pause, self.last_restore):
+            return rejection
 
         state_machine = self._state_machines.get(command.state_machine)
         if state_machine is None:

@@ -106,7 +106,9 @@ class LastRestore(msgspec.Struct, frozen=True, array_like=True):
         return self.epoch > 0 and session < pack_position(self.epoch, Index(0))
 
 
-def refusal(command: LogCommand, time: int, pause: WritePause, last: LastRestore) -> bytes | None:
+def rejection_for(
+    command: LogCommand, time: int, pause: WritePause, last: LastRestore
+) -> bytes | None:
     """Return the result of a command that a restore keeps from its state machine, or else None."""
     if command.state_machine in last.state_machines and last.predates(command.session):
         return SESSION_PREDATES_RESTORE

@@ -6,6 +6,7 @@ import pytest
 
 import microos
 from microos import testing
+from microos.kv import Bucket
 from tests.support.tuning import set_limits
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -14,7 +15,7 @@ POISON = 3
 PADDING = "x" * 100_000
 
 
-def ledger(node: microos.Node) -> microos.kv.Bucket[list[int]]:
+def ledger(node: microos.Node) -> Bucket[list[int]]:
     return node.kv.bucket("ledger", list[int], durable=True)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
 from itertools import product
 from math import inf
 
@@ -11,6 +10,7 @@ import pytest
 import trio
 
 import microos
+from microos.kv import Bucket
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.tuning import tune
 
@@ -22,7 +22,7 @@ ENTRIES = 5
 RESUME_WITHIN = 30.0
 
 
-def orders(node: microos.Node) -> microos.kv.Bucket[str]:
+def orders(node: microos.Node) -> Bucket[str]:
     return node.kv.bucket("orders", str, durable=True)
 
 
@@ -153,7 +153,6 @@ def test_of_two_restores_at_once_only_the_one_that_succeeds_has_an_effect(
 def test_failing_disks_only_delay_a_restore(voters: list[int], fault: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         backup = await take_backup(cluster)
-        set_fault = partial(cluster.disk, **{fault: True})
 
         async def repair() -> None:
             await cluster.sleep(15.0)
@@ -161,7 +160,7 @@ def test_failing_disks_only_delay_a_restore(voters: list[int], fault: str) -> No
                 cluster.disk(number, **{fault: False})
 
         for number in voters:
-            set_fault(number)
+            cluster.disk(number, **{fault: True})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(repair)
             await cluster[0].restore(backup, timeout=60.0)
@@ -178,13 +177,14 @@ def test_an_upload_that_makes_progress_may_outlast_the_timeout() -> None:
         for number in range(12):
             await orders(cluster[0]).put(str(number), "x" * 500_000)
         backup = await take_backup(cluster)
+        await cluster.sleep(1.0)
         for number in range(3):
             cluster.throttle(number, 1_000_000)
         began = cluster.now
 
-        await cluster[cluster.leader()].restore(backup, timeout=3.0)
+        await cluster[cluster.leader()].restore(backup, timeout=5.0)
 
-        assert cluster.now > began + 3.0
+        assert cluster.now > began + 5.0
         assert await markers(cluster) == {"saved"}
 
     run_cluster(scenario, 3)
