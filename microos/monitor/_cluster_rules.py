@@ -640,7 +640,7 @@ def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     # A cluster that has turned `requires_data_dir` off has accepted the risk to those buckets.
     endangers_buckets = has_durable_keys and snapshot.durable.requires_data_dir
     is_refusing = snapshot.durable.requires_data_dir and 2 * len(diskless) >= len(voters)
-    refusal = ", so new tasks, durable events, config and accounts are refused"
+    effect = ", so new tasks, durable events, config and accounts are refused"
     yield Finding(
         "no_data_directory",
         "critical" if endangers_buckets else _fragility_level(snapshot),
@@ -648,7 +648,7 @@ def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         subject="",
         problem=(
             f"these voters have no data directory: {format_names(diskless)}; {at_risk} will be "
-            f"lost if a majority of the voters stops{refusal if is_refusing else ''}"
+            f"lost if a majority of the voters stops{effect if is_refusing else ''}"
         ),
         advice=(
             "start nodes with a data directory, which will replace them as voters: "
