@@ -63,7 +63,8 @@ def _event_groups() -> list[tuple[str, ...]]:
                     uncovered -= candidates[group]
         return groups
 
-    return sorted(min(map(search, range(5)), key=len))
+    shortest = min([search(attempt) for attempt in range(5)], key=len)
+    return sorted(shortest)
 
 
 EVENT_GROUPS = _event_groups()
@@ -75,7 +76,8 @@ def cases_for(seed: int) -> dict[tuple[str, ...], list[str]]:
 
     Which setups a given group meets changes from night to night.
     """
-    # Most setups are expensive, and `backups_with_events` replaces a default, so a case gets few.
+    # Most setups are expensive, and `backups_with_events` replaces a default, so a case gets as few
+    # as will do.
     setups = [
         [topology, *others]
         for topology in TOPOLOGIES
@@ -93,7 +95,9 @@ def cases_for(seed: int) -> dict[tuple[str, ...], list[str]]:
         for events in random.sample(EVENT_GROUPS, len(EVENT_GROUPS)):
             candidates = [[*row, *events] for row in random.sample(setups, len(setups))]
             possible = [each for each in candidates if not _pairs(each) & excluded]
-            cases[events] = max(possible, key=lambda each: len(_pairs(each) & uncovered))
+            cases[events] = max(
+                possible, key=lambda each: (len(_pairs(each) & uncovered), -len(each))
+            )
             uncovered -= _pairs(cases[events])
         if not uncovered:
             return cases

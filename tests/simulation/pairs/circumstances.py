@@ -295,7 +295,7 @@ async def month_off(world: World) -> None:
 
 @event
 async def long_weekend(world: World) -> None:
-    """Friday's mails fail, first for good and then for now, and nobody looks until Monday."""
+    """Friday's mails are first rejected and then held up, and nobody looks until Monday."""
     eu = world.eu
 
     # An event takes a quarter of an hour to use up its attempts, which costs too much to simulate.

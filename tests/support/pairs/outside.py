@@ -42,7 +42,7 @@ class AccountLockedError(microos.RejectedError):
 
 
 class MailServer:
-    """A dependency that no visitor waits for. A test may make it fail, for now or for good."""
+    """A dependency that no visitor waits for. A test may make it fail, briefly or permanently."""
 
     def __init__(self) -> None:
         self._faults: list[Literal["down", "locked"]] = []
