@@ -44,8 +44,8 @@ class Leadership:
         self._term = term
         self._settings = settings
         self._elected_at = now
-        self._log_time_at_election = log.latest_time()
-        """The time in microseconds from which `log_time` counts on."""
+        self._entry_time_at_election = log.latest_time()
+        """The time in microseconds from which `entry_time` counts on."""
         self.replication = LogReplication(
             id, log, configuration, term=term, settings=settings, emit=emit
         )
@@ -122,7 +122,7 @@ class Leadership:
         return self._append(EntryKind.CONFIGURATION, [encode(configuration)], now)
 
     def _append(self, kind: EntryKind, data: Sequence[bytes], now: float) -> ProposalAppended:
-        time = max(self.log_time(now), self._log.last_time)
+        time = max(self.entry_time(now), self._log.last_time)
         first = Index(self._log.last_index + 1)
         self._log.append(
             [
@@ -135,9 +135,12 @@ class Leadership:
         self.replication.schedule_all()
         return ProposalAppended(self._term, first, self._log.last_index)
 
-    def log_time(self, now: float) -> int:
-        """Return the current log time in microseconds, which advances with the leader's clock."""
-        return self._log_time_at_election + int(max(0.0, now - self._elected_at) * 1e6)
+    def entry_time(self, now: float) -> int:
+        """Return a new entry's timestamp in microseconds, which advances with the leader's clock.
+
+        State machines see log time, which is ahead of this by `LastRestore.time_offset`.
+        """
+        return self._entry_time_at_election + int(max(0.0, now - self._elected_at) * 1e6)
 
     # Heartbeats and the quorum check.
 

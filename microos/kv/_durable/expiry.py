@@ -254,9 +254,12 @@ class DurableExpiry:
 
         group = log.member_group
         leadership = None if group is None else group.consensus.raft.leadership
-        if leadership is None or self._current_term() != term:
+        if group is None or leadership is None or self._current_term() != term:
             return
-        log_time = leadership.log_time(self._clock.now()) // 1000
+        # The command's stamp will include the jumps of restores. Without them here, the clock would
+        # take those for the command's delay, and age every key by that much in each term.
+        jumps = group.state_machines.last_restore.time_offset
+        log_time = (leadership.entry_time(self._clock.now()) + jumps) // 1000
         estimate = self._now() if self._is_synchronized() else None
         if skew is not None:
             estimate = min(max(0, int((self._clock.wall() + skew) * 1000.0)), EXPIRY_MAX)

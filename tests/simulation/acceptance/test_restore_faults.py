@@ -265,3 +265,53 @@ def test_no_file_keeps_the_data_that_a_restore_has_replaced(fault: str) -> None:
 
     # With no entries to spare, a voter that was down gets a snapshot.
     run_cluster(scenario, 3, settings=tune(microos.Settings.local(), raft={"trailing_bytes": 1024}))
+
+
+def test_restoring_into_a_younger_cluster_does_not_shorten_ttls() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(100.0)
+        await orders(cluster[0]).put("saved", "", ttl=80.0)
+        backup = await cluster[0].backup()
+        cluster.crash(0)
+        cluster.restart(0, disk=False)
+        await cluster.ready()
+
+        await cluster[0].restore(backup)
+        await orders(cluster[0]).put("new", "", ttl=80.0)
+        cluster.crash(0)
+        cluster.restart(0)
+        await cluster.ready()
+
+        await cluster.sleep(20.0)
+        assert [await orders(cluster[0]).get(key) for key in ("saved", "new")] == ["", ""]
+        await cluster.sleep(65.0)
+        assert [await orders(cluster[0]).get(key) for key in ("saved", "new")] == [None, None]
+
+    run_cluster(scenario, 1)
+
+
+def test_a_node_whose_session_opens_during_a_restore_can_write_afterward() -> None:
+    async def race(cluster: Cluster, backup: bytes, delay: float) -> None:
+        await cluster[0].restore(backup)  # This ends all sessions.
+        await cluster.sleep(0.3)
+        leader, other = cluster[cluster.leader()], cluster[(cluster.leader() + 1) % 3]
+        await leader.config.set("a", 1)
+        pause_index = leader.statistics().raft_last_index + 3
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leader.restore, backup)
+            while leader.statistics().raft_last_index < pause_index:
+                await cluster.sleep(0.0001)
+            await cluster.sleep(delay)
+            await other.config.set("b", 1, timeout=10.0)
+
+        await other.config.set("b", 2, timeout=10.0)
+        assert (await leader.config.read_latest("b")).value == 2
+
+    async def scenario(cluster: Cluster) -> None:
+        backup = await take_backup(cluster)
+        for step in range(6):
+            await race(cluster, backup, step * 0.0002)
+
+    run_cluster(scenario, 3)

@@ -204,6 +204,10 @@ class SessionManager:
                 session = self._usable(ttl, kind)
                 if session is None:
                     session = await self._open(ttl, kind, deadline)
+                    # A restore may have been applied right after the session's entry, and before
+                    # we resumed. `on_event` didn't know the session then, so it hasn't ended it.
+                    while self._state_machines.last_restore.predates(session.id):
+                        session = await self._open(ttl, kind, deadline)
                     self._own[ttl, kind] = session
                     self._renewal_needed.set()
                     self._session_added.set()
