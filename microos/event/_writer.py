@@ -36,9 +36,12 @@ from microos.event._log.publisher import EventPublisher
 from microos.event._log.state_machine import CopyEvents, EventStateMachine
 from microos.event._messages.transient import MessageBus
 from microos.event._record import (
+    FAILED_GROUP,
+    FAILED_ID,
     EventRecord,
     decode_record,
     effective_id,
+    is_redelivery,
     original_id,
     packed_value,
 )
@@ -124,7 +127,7 @@ class EventWriter:
         try:
             self.check_publishable(record.topic)
             _check_attributes(record.topic, record.key, record.id, record.content_type)
-            _check_metadata(record.topic, record.metadata)
+            _check_metadata(record.topic, _without_redelivery(record.metadata))
         except (TypeError, ValueError) as error:
             raise RejectedError(str(error)) from None
 
@@ -163,6 +166,9 @@ class EventWriter:
             MicroosError: Any error raised by the backend: `EventPublisher.publish` or
                 `EventBroker.publish`.
         """
+        if is_republished:  # `record` may not have built them: anyone can write an outbox's rows.
+            records = list(map(_as_new_event, records))
+
         recorder = self._kernel.telemetry.recorder
         with recorder.span("publish", topic, durations=self._durations) as span:
             # A dead letter counts as republished, so that it stays in its failed attempts' trace.
@@ -315,6 +321,7 @@ class EventWriter:
         _check_attributes(topic, key, id, content_type)
         is_empty_dict = type(metadata) is dict and not metadata
         if not is_empty_dict:  # The usual case needs no checking, so save the call.
+            metadata = _without_redelivery(metadata)
             _check_metadata(topic, metadata)
 
         # A content type means that the publisher has already encoded the value.
@@ -373,9 +380,24 @@ def _check_attributes(topic: str, key: str, id: str, content_type: str) -> None:
             _check_encodable(topic, name, text)
 
 
-def _check_metadata(topic: str, metadata: Mapping[str, str]) -> None:
+def _without_redelivery(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return metadata without the entries that mark a retried dead letter.
+
+    Handlers often pass their event's metadata on. With these entries, the new event would count as
+    a retry too: it would take the old one's ID, and every other group would skip it.
+    """
     if not isinstance(metadata, Mapping):
         raise TypeError(f"metadata must be a mapping of strings, got {metadata!r}")
+    return {name: text for name, text in metadata.items() if name not in (FAILED_GROUP, FAILED_ID)}
+
+
+def _as_new_event(record: EventRecord) -> EventRecord:
+    if not is_redelivery(record):  # This is only an optimization.
+        return record
+    return msgspec.structs.replace(record, metadata=_without_redelivery(record.metadata))
+
+
+def _check_metadata(topic: str, metadata: Mapping[str, str]) -> None:
     pairs_max = limits.EVENT_METADATA_PAIRS - 4  # A dead letter adds four entries.
     if len(metadata) > pairs_max:
         raise LimitError(
