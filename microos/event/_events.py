@@ -281,6 +281,9 @@ class Events(Handle):
 
         Raises:
             ValueError: If `topic` is invalid, or `after` is combined with `offset` or `reverse`.
+            RejectedError: With the reason `expired`, if events on the topic that followed a nonzero
+                `after` may have expired, or if `after` is beyond the end of the log. To go on,
+                pass `error.facts["position"]` as `after`.
             UnauthorizedError: If the caller isn't allowed to read the topic.
             UnavailableError: If the timeout expires, the event store is unreachable, or no node
                 can read some of the events.
@@ -330,8 +333,7 @@ class Events(Handle):
             return _truncate_by_size(matches[offset:])
 
         if after is not None:
-            page = await self._reads.read(after, event_filter)
-            return page.events
+            return await self._reads.resume_search(after, event_filter)
 
         page = await self._store.search(event_filter, limit=limit, offset=offset, reverse=reverse)
         self._reads.report_evicted(page, event_filter)

@@ -9,13 +9,14 @@ from typing import NamedTuple, TypeVar
 
 from microos._base.security.access import actor
 from microos._base.telemetry.log_record import log_event
+from microos._base.types import pack_position
 from microos._base.values import Codec
 from microos._kernel.execution.handle import in_caller, in_node, in_node_now
 from microos._kernel.execution.iterator import ClosableIterator, Release
 from microos._kernel.kernel import Kernel
-from microos.errors import RejectedError
+from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.event._log.chunk import EventFilter
-from microos.event._log.follower import next_page
+from microos.event._log.follower import RETRY_DELAY, next_page
 from microos.event._record import (
     Event,
     StoredEvent,
@@ -36,6 +37,9 @@ from microos.event._topic import (
 )
 
 T = TypeVar("T")
+
+BARRIER_TIMEOUT = 5.0
+"""Seconds to wait for a quorum to confirm where the log ends."""
 
 
 class LogCursor(NamedTuple):
@@ -89,6 +93,44 @@ class StoreReads:
         page = await self.store.read(after, event_filter, until=self._clock.now())
         self.report_evicted(page, event_filter)
         return page
+
+    async def resume_search(self, after: int, event_filter: EventFilter) -> Sequence[StoredEvent]:
+        """Like `read`, for an application that has kept a position, or passes 0 to start.
+
+        Raises:
+            RejectedError: If the next events may have expired, or the position is another log's.
+        """
+        page = await self.read(after, event_filter)
+        if after and page.missed:
+            # A search can only get past a gap by jumping to its end, so return the events that
+            # groups keep within it first.
+            if kept := [each for each in page.events if each.position <= page.missed]:
+                return kept
+            raise _gap_error(event_filter, after, page.missed)
+        if page.position == after and await self._is_foreign(after):
+            raise _foreign_position_error(after)
+        return page.events
+
+    async def resume_subscription(self, after: int) -> RejectedError | None:
+        """Return the error to report if a position is another log's. This outlasts any outage."""
+        while True:
+            try:
+                return _foreign_position_error(after) if await self._is_foreign(after) else None
+            except (UnavailableError, UncertainError):
+                await self._clock.sleep(RETRY_DELAY)
+
+    async def _is_foreign(self, position: int) -> bool:
+        """Return whether the log has yet to reach a position, as after a cluster was rebuilt.
+
+        A reader that waited for the log to get there would skip all events until then.
+        """
+        if not position or position <= await self.store.end():
+            return False
+        await self._kernel.log.barrier(timeout=BARRIER_TIMEOUT)  # This node may merely lag.
+        # A restore shortens the log too, but the events of its new epoch follow all earlier ones.
+        group = await self._kernel.log.wait_joined(self._clock.now() + BARRIER_TIMEOUT)
+        epoch_start = pack_position(group.state_machines.epoch, 0)
+        return position > max(epoch_start, await self.store.end())
 
     def readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
         """Filter out the events that the caller isn't allowed to read."""
@@ -167,9 +209,11 @@ class EventReader(ClosableIterator[Event[T]]):
     unreachable. Iterating raises `UnauthorizedError` if the caller isn't, or is no longer, allowed
     to read the topic. Cancelling a task that is waiting for an event leaves the subscription open.
 
-    A subscription doesn't keep events from expiring. If some are removed before it has read them,
-    iterating raises `RejectedError` with the reason `expired`, whose `facts["position"]` is the
-    newest that may be missing. To accept the gap, go on iterating.
+    A subscription doesn't keep events from expiring. If some may have been removed before it has
+    read them, iterating raises `RejectedError` with the reason `expired`, whose `facts["position"]`
+    is the newest that may be missing. To accept the gap, catch that inside the `async with` block,
+    and iterate again. An `after` beyond the end of the log raises the same error with the position
+    0, and the subscription goes on with the oldest retained event.
 
     Don't instantiate this class yourself.
 
@@ -191,6 +235,8 @@ class EventReader(ClosableIterator[Event[T]]):
         self._cursor = LogCursor(after or 0, reads.timeline, known_gap=after or None)
         self._pending: deque[StoredEvent] = deque()
         self._subscription: BrokerSubscription | None = None
+        self._start_error: RejectedError | None = None
+        """What the first read raises. Raising it any earlier would end the subscription."""
 
     async def _acquire(self) -> Release | None:
         if broker := self._reads.broker_for(self._filter, self._cursor.position):
@@ -202,6 +248,9 @@ class EventReader(ClosableIterator[Event[T]]):
         if self._starts_at_end:
             end = await self._reads.store.end()
             self._cursor = LogCursor(end, self._cursor.timeline, known_gap=end)
+        elif error := await self._reads.resume_subscription(self._cursor.position):
+            self._start_error = error
+            self._cursor = LogCursor(0, self._reads.timeline)
         return None
 
     @in_caller
@@ -217,27 +266,42 @@ class EventReader(ClosableIterator[Event[T]]):
                 )
 
     async def _receive(self) -> StoredEvent:
+        if error := self._start_error:
+            self._start_error = None
+            raise error
         while not self._pending:
             if self._subscription is None:
                 read = self._reads.read_after(self._cursor, self._filter)
                 found, self._cursor = await self._unless_closed(read)
                 if found is None:
-                    raise self._gap_error()
+                    position, _, newest = self._cursor
+                    raise _gap_error(self._filter, position, newest or 0)
             else:
                 receive = self._reads.read_broker(self._subscription, self._filter)
                 found = await self._unless_closed(receive)
             self._pending.extend(found)
         return self._pending.popleft()
 
-    def _gap_error(self) -> RejectedError:
-        position, _, newest = self._cursor
-        return RejectedError(
-            f"events on {self._filter.patterns[0]!r} after position {position} have expired, up "
-            f"to position {newest}; to go on without them, keep iterating or subscribe with "
-            f"after={newest}; to miss none, use a handler with durable=True",
-            reason="expired",
-            position=newest,
-        )
+
+def _gap_error(event_filter: EventFilter, after: int, newest: int) -> RejectedError:
+    # The log remembers only so much of what it has removed, so it errs on the side of reporting.
+    return RejectedError(
+        f"events on {event_filter.patterns[0]!r} after position {after} may have expired, up to "
+        f"position {newest}; to go on without them, read again with after={newest}; to miss none, "
+        "use a handler with durable=True",
+        reason="expired",
+        position=newest,
+    )
+
+
+def _foreign_position_error(after: int) -> RejectedError:
+    return RejectedError(
+        f"position {after} is beyond the end of the event log, so it comes from another cluster or "
+        "from before this one was rebuilt; to go on with the oldest retained event, read again "
+        "with after=0",
+        reason="expired",
+        position=0,
+    )
 
 
 class PageIterator:

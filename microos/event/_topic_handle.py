@@ -81,7 +81,8 @@ class Topic(Handle, Generic[T]):
             id: An idempotency key, up to 256 characters. If an event with the same ID was published
                 to the topic in the last ten minutes, the duplicate is discarded, except in
                 Kafka, which doesn't deduplicate. By default a unique ID is assigned.
-            metadata: Up to 28 headers, as a mapping from strings to strings.
+            metadata: Up to 28 headers, as a mapping from strings to strings. `microos.group` and
+                `microos.id` mark a retried dead letter, and are left out.
             content_type: The media type of `value`, if you have already encoded it as `bytes` or
                 `str`.
             delay: How long to hold the event back, in seconds or as a `timedelta`. A delayed event
@@ -259,9 +260,10 @@ class Topic(Handle, Generic[T]):
         declare a handler with `Service.on` and `durable=True`.
 
         Args:
-            since: If given, replay the retained events from this Unix time onward. Pass 0 to
-                replay all of them.
-            after: If given, resume after this `Event.position`. Kafka doesn't support this.
+            since: If given, replay the events from this Unix time onward that are still retained.
+                Pass 0 to replay all of them.
+            after: If given, resume after this `Event.position`, and report any gap since. Pass 0
+                to start at the oldest retained event. Kafka doesn't support this.
             origin: If given, yield only events published by this service or node.
             metadata: If given, yield only events whose metadata contains all of these entries.
         """

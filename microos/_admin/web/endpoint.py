@@ -480,7 +480,15 @@ class StreamReader:
         If the timeout expires, a keep-alive comment is returned instead. At the end of the stream,
         the result is `b""`.
         """
-        items = self._caller.wait_for(self._receive(timeout))
+        try:
+            items = self._caller.wait_for(self._receive(timeout))
+        except RejectedError as error:
+            if error.reason != "expired":
+                raise
+            # A client learns of other errors from the status when it reconnects. A gap only shows
+            # once the stream has started, so the client would get an empty one every time.
+            self._error = None
+            return b"event: error\ndata: %b\n\n" % error_response(error).body
         if items is None:
             return b""
         items = [item for item in items if item is not self._STARTED]

@@ -116,7 +116,10 @@ class RequestFailure(Struct):
     message: str
     details: Sequence[InvalidField]
     fields: dict[str, Any] | UnsetType = UNSET
-    """The fields of an error that the application defines, with secrets masked."""
+    """The fields of an error that the application defines, with secrets masked.
+
+    If events have expired, this has the `position` after which to go on reading.
+    """
 
 
 def encode(content: Any) -> bytes:
@@ -188,6 +191,8 @@ def error_response(error: Exception) -> RawResponse:
     )
     if fields is not None:
         failure.fields = fields
+    elif reason == "expired" and "position" in public.facts:
+        failure.fields = {"position": public.facts["position"]}
     response = json_response({"error": failure}, status)
     if kind == "unavailable":  # After any other error, a retry could repeat a side effect.
         response.headers.update(retry_headers(error))

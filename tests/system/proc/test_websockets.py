@@ -89,6 +89,12 @@ def test_the_guides_clients_hear_every_worker_and_survive_a_deployment(
     headers = {"Last-Event-ID": paid["id"]}
     with httpx.stream("GET", status, headers=headers, timeout=TIMEOUT) as response:
         assert next_event(response.iter_lines())["data"] == '"shipped"'
+
+    headers = {"Last-Event-ID": str(int(paid["id"]) + 10**9)}  # The log can't resume from there.
+    with httpx.stream("GET", status, headers=headers, timeout=TIMEOUT) as response:
+        lines = response.iter_lines()
+        assert next_event(lines)["event"] == "gap"
+        assert [next_event(lines)["data"] for _ in range(2)] == ['"paid"', '"shipped"']
     assert "Traceback" not in folder.log and "graceful shutdown exceeded" not in folder.log
 
 

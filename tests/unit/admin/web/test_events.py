@@ -329,3 +329,15 @@ def test_new_events_can_be_followed_and_resumed(node: blocking.Node, client: Tes
     tail.cancel()
     later.cancel()
     assert client.get("/events/tail?topic=a..b").status_code == 422
+
+
+def test_a_reader_that_cannot_resume_is_told_where_to_go_on(client: TestClient) -> None:
+    name, data = client.get(f"/events/tail?after={1 << 60}").text.splitlines()[-3:-1]
+    searched = client.get(f"/events?after={1 << 60}").json()
+
+    assert name == "event: error"
+    assert msgspec.json.decode(data.removeprefix("data: ")) == searched
+    assert (searched["error"]["reason"], searched["error"]["fields"]) == (
+        "expired",
+        {"position": 0},
+    )
