@@ -80,7 +80,7 @@ def _check_losses(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         if group.consumers:
             advice = (
                 "publish them again if they matter; if the group still lags, add consumers or "
-                "raise `microos event retention --size`"
+                "raise `microos event retention --size` (on Kafka, the topic's retention)"
             )
         yield Finding(
             "events_lost",

@@ -46,6 +46,7 @@ from microos.event._groups.commands import (
     FailedAttempt,
     NewDeadLetter,
     PartitionProgress,
+    RecordLoss,
     ReportFailures,
     finished_attempts,
 )
@@ -317,7 +318,7 @@ class KafkaConsumer(GroupConsumer):
                 return False
         return True
 
-    async def _execute(self, report: ReportFailures) -> bool:
+    async def _execute(self, report: ReportFailures | RecordLoss) -> bool:
         """Commit a report, or wait a moment and return False."""
         with suppress(MicroosError):
             await self._kernel.log.execute(GroupStateMachine, report, timeout=TIMEOUT)
@@ -491,9 +492,16 @@ class _Membership:
     async def report(self, problem: str) -> None:
         self._consumer.log_failure("", problem)
 
-    async def report_expired(self, partition: Partition, count: int) -> None:
+    async def report_expired(self, partition: Partition, count: int, first: int) -> None:
+        """Record the loss of a number of events, after which a partition goes on at `first`."""
+        group = self._consumer.declared.group
+        last = base_position(*partition) + first - 1
+        loss = RecordLoss(group, (last, last), min(count, (1 << 32) - 1), self._clock.wall())
+        if not await self._consumer._execute(loss):
+            # We haven't committed an offset beyond the loss, so the next owner finds it again.
+            raise _MembershipLostError
         advice = f"add consumers or increase the retention of {partition[0]!r} in Kafka"
-        self._consumer._context.report_expired(self._consumer.declared.group, count, advice)
+        self._consumer._context.report_expired(group, count, advice)
 
     def _is_full(self) -> bool:
         """Return whether polling must wait. This also updates which partitions to pause."""
@@ -647,7 +655,8 @@ class _Poller:
             raise _MembershipLostError
         first, _ = consumer.get_watermark_offsets(name, cached=True)
         if first > expected:
-            self._call(self._membership.report_expired, partition, min(first, offset) - expected)
+            first = min(first, offset)
+            self._call(self._membership.report_expired, partition, first - expected, first)
 
     def _exchange(self, consumer: Consumer, batch: _Batch, *, is_revoked: bool) -> _PollerActions:
         actions: _PollerActions = self._call(self._membership.exchange, batch, is_revoked)
@@ -741,7 +750,7 @@ class _Poller:
             return from_commit(first, None, base)
         progress, expired = without_expired(progress, base + first)
         if expired:
-            self._call(self._membership.report_expired, partition, expired)
+            self._call(self._membership.report_expired, partition, expired, first)
         return progress
 
     def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from microos._base import limits
-from microos.errors import LimitError, MicroosError, UnavailableError
+from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError
 from microos.event._kafka.cluster import (
     TIMEOUT,
     Consumer,
@@ -221,6 +221,8 @@ class KafkaSubscription:
         self._cluster = cluster
         self._filter = event_filter
         self._hint = hint
+        self._next_offsets = dict(ends)
+        """The offset that should come next in each assigned partition."""
         self._is_closed = False
         self._token = trio.lowlevel.current_trio_token()
         self._send, self._receive = trio.open_memory_channel[list[StoredEvent] | MicroosError](0)
@@ -239,7 +241,6 @@ class KafkaSubscription:
         self._send.close()
 
     def _follow(self, ends: dict[Partition, int]) -> None:
-        assigned = set(ends)
         discover_at = 0.0
         # Sending raises one of these once the subscription or the node has been closed.
         stopped = (trio.RunFinishedError, trio.Cancelled, trio.ClosedResourceError)
@@ -247,35 +248,68 @@ class KafkaSubscription:
             while not self._is_closed:
                 if monotonic() >= discover_at:
                     with suppress(KafkaException):  # A subscription outlasts any outage.
-                        assigned |= self._assign_new_partitions(consumer, assigned)
+                        self._assign_new_partitions(consumer)
                     # Until the first topic exists, there is nothing else to do, so look often.
-                    discover_at = monotonic() + (DISCOVERY_INTERVAL if assigned else POLL_TIMEOUT)
-                self._forward(poll(consumer, POLL_TIMEOUT))
+                    interval = DISCOVERY_INTERVAL if self._next_offsets else POLL_TIMEOUT
+                    discover_at = monotonic() + interval
+                self._forward(consumer, poll(consumer, POLL_TIMEOUT))
 
-    def _assign_new_partitions(
-        self, consumer: Consumer, assigned: set[Partition]
-    ) -> set[Partition]:
-        """Start reading the matching partitions that aren't assigned yet, and return them."""
+    def _assign_new_partitions(self, consumer: Consumer) -> None:
+        """Start reading the matching partitions that aren't assigned yet."""
         cluster = self._cluster
-        new = set(cluster.partitions(self._filter.patterns)) - assigned
+        new = set(cluster.partitions(self._filter.patterns)) - self._next_offsets.keys()
         starts = cluster.offsets(new, self._filter.since)
         consumer.incremental_assign(
             [cluster.topic_partition(partition, offset) for partition, offset in starts.items()]
         )
-        return new
+        self._next_offsets |= starts
 
-    def _forward(self, messages: list[Any]) -> None:
-        """Pass the matching events to `read`, along with any errors that aren't outages."""
-        events = []
+    def _forward(self, consumer: Consumer, messages: list[Any]) -> None:
+        """Pass the matching events to `read`, along with gaps and errors that aren't outages."""
+        events: list[StoredEvent] = []
         for message in messages:
             error = message.error()
+            # The end of a partition arrives as an error, along with the offset that comes next.
+            if error is not None and error.code() != KafkaError._PARTITION_EOF:
+                failure = self._cluster.translate(error)
+                if not isinstance(failure, UnavailableError):
+                    self._pass_on(failure)
+                continue
+
+            partition = self._cluster.topic_of(message), message.partition()
+            offset = message.offset()
+            if gap := self._find_gap(consumer, partition, offset):
+                self._pass_on(events)
+                self._pass_on(gap)
+                events = []
+            self._next_offsets[partition] = offset + 1 if error is None else offset
             if error is None:
                 stored = self._cluster.event_of(message, self._hint)
                 if self._filter.matches_record(decode_record(stored.record)):
                     events.append(stored)
-                continue
-            failure = self._cluster.translate(error)
-            if not isinstance(failure, UnavailableError):
-                trio.from_thread.run(self._send.send, failure, trio_token=self._token)
-        if events:
-            trio.from_thread.run(self._send.send, events, trio_token=self._token)
+        self._pass_on(events)
+
+    def _find_gap(
+        self, consumer: Consumer, partition: Partition, offset: int
+    ) -> RejectedError | None:
+        """Return the error to report if Kafka has deleted the records that precede an offset."""
+        expected = self._next_offsets.get(partition, offset)
+        if offset <= expected:
+            return None
+        # Compaction and transactions leave harmless gaps, which don't move the partition's start.
+        name = self._cluster.topic_partition(partition)
+        first, _ = consumer.get_watermark_offsets(name, cached=True)
+        if first <= expected:
+            return None
+        topic, number = partition
+        return RejectedError(
+            f"event.backend: up to {offset - expected} events in partition {number} of {topic!r} "
+            "have expired before this subscription read them; to go on without them, keep "
+            "iterating or subscribe again; to miss fewer, raise the topic's retention in Kafka",
+            reason="expired",
+            position=base_position(topic, number) + offset - 1,
+        )
+
+    def _pass_on(self, news: list[StoredEvent] | MicroosError) -> None:
+        if news:
+            trio.from_thread.run(self._send.send, news, trio_token=self._token)
