@@ -260,7 +260,8 @@ class RejectedError(MicroosError):
     no data directories. Bucket operations also use `bucket_kind`, `not_durable` and `may_evict`. A
     restore uses `unauthenticated`, and issuing a token without a cluster secret uses `no_secret`.
     Background tasks use `unknown_task` and, for a task that never started, `cancelled`, `expired`
-    and `dependency`.
+    and `dependency`. A subscription that has missed events uses `expired` too, and a message that
+    only durable handlers wait for uses `not_durable`.
 
     To reject a call, raise this class or your own subclass from a handler. A caller catches your
     subclass with any class of the same name, and otherwise finds it in `error_name` and

@@ -42,7 +42,8 @@ class MisdirectedMessages:
                 raise RejectedError(
                     f"cannot publish a message to {topic!r}, so nothing was sent: its only "
                     f"subscribers are durable, such as consumer group {name!r}, and don't receive "
-                    f"messages; publish an event with `node.events.topic({topic!r}).publish`"
+                    f"messages; publish an event with `node.events.topic({topic!r}).publish`",
+                    reason="not_durable",
                 )
 
         # A wildcard may cover topics that are rightly transient, as an audit log's `**` covers a

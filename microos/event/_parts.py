@@ -16,6 +16,7 @@ from microos._base.python.arguments import require_seconds
 from microos._kernel.kernel import Kernel
 from microos.discovery._eligibility import Eligibility
 from microos.errors import UnavailableError
+from microos.event._activity import serve_activity
 from microos.event._groups.attempts import EventPusher
 from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LagMeter
@@ -86,6 +87,7 @@ class EventParts:
             self._thinner = ChunkThinner(kernel, self.log, self.consumer_groups)
 
         # Monitoring, and the operator's remedies for failing events.
+        serve_activity(kernel, messages, self.consumer_groups)
         self._lag = LagMeter(groups, self.reads, self.broker)
         self.failures = EventFailures(kernel, self.broker, groups, self.writer, self.reads)
         if not kernel.settings.client:

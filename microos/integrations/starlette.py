@@ -251,8 +251,10 @@ async def _respond_to_error(
         error = error.exceptions[0]
     # `WatchedResponse` reports a lost lock from within `send`. If the application has a handler for
     # that error, Starlette thinks it too late to call it, and raises its own.
-    if type(error) is RuntimeError and isinstance(error.__cause__, LeaseLostError):
-        error = error.__cause__
+    # A dependency may have turned it into an exception of its own first.
+    if type(error) is RuntimeError and (cause := error.__cause__) is not None:
+        lost = (each for each in (cause, cause.__context__) if isinstance(each, LeaseLostError))
+        error = next(lost, error)
     if scope["type"] != "http" or not isinstance(error, MicroosError):
         return False
     response = public_response(error, scope["method"], scope["path"])

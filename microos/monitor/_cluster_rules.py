@@ -640,19 +640,22 @@ def _check_diskless_voters(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     # A cluster that has turned `requires_data_dir` off has accepted the risk to those buckets.
     endangers_buckets = has_durable_keys and snapshot.durable.requires_data_dir
     is_refusing = snapshot.durable.requires_data_dir and 2 * len(diskless) >= len(voters)
-    effect = ", so new tasks, durable events, config and accounts are refused"
+    # A cluster that only makes calls and caches needs no disk, so we wait for a sign that it does.
+    is_in_the_way = is_refusing and any(n.symptoms.has_lacked_data_dirs for n in snapshot.nodes)
+    problem = f"these voters have no data directory: {format_names(diskless)}; "
+    if is_refusing and not endangers_buckets:
+        problem += "tasks, durable events, durable keys, config and accounts are rejected"
+    else:
+        problem += f"{at_risk} will be lost if a majority of the voters stops"
     yield Finding(
         "no_data_directory",
-        "critical" if endangers_buckets else _fragility_level(snapshot),
+        "critical" if endangers_buckets or is_in_the_way else _fragility_level(snapshot),
         kind="cluster",
         subject="",
-        problem=(
-            f"these voters have no data directory: {format_names(diskless)}; {at_risk} will be "
-            f"lost if a majority of the voters stops{effect if is_refusing else ''}"
-        ),
+        problem=problem,
         advice=(
-            "start nodes with a data directory, which will replace them as voters: "
-            f"{snapshot.join_command}"
+            "restart them with MICROOS_DATA_DIR or --data-dir, or start nodes with a data "
+            f"directory, which will replace them as voters: {snapshot.join_command}"
         ),
     )
 

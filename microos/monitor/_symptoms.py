@@ -93,6 +93,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """Each service whose calls have recently failed over, and the cluster that they went to."""
     ambiguous_services: Annotated[tuple[str, ...], _Bounded] = ()
     """The services whose calls were recently refused, because several peerings import them."""
+    has_lacked_data_dirs: bool = False
+    """Whether the node has rejected a write because too few voters have data directories."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -133,6 +135,7 @@ def collect_symptoms(
         is_stale=kernel.log.is_stale,
         failovers=tuple(routing.failovers(clock.now() - FAILOVER_WINDOW)[:ITEMS_MAX]),
         ambiguous_services=tuple(ambiguous[:ITEMS_MAX]),
+        has_lacked_data_dirs=kernel.log.has_lacked_data_dirs,
     )
 
 

@@ -64,7 +64,7 @@ def plan_epoch(
         overdue: The members that have been dead for long enough to be removed.
         now: The time on the leader's clock.
         is_majority_stopping: Whether most voters are stopping or down.
-        cluster_epoch: The epoch of the leader's Raft log, which a restore or a recovery raises.
+        cluster_epoch: The epoch in which the leader's Raft log began, which only a recovery raises.
 
     Returns:
         The plan, or None if the ring should stay as it is; and when to ask again because a

@@ -17,7 +17,7 @@ from microos._kernel.execution.portal.proxy import handle_of
 from microos._node.features import Features
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.event._messages.transient import ACTIVITY, MessageActivity
+from microos.event._activity import ENDPOINT, HandlerActivity
 from microos.event._parts import EventParts
 from microos.event._reader import PageIterator
 from microos.gossip.members import MemberState
@@ -92,7 +92,9 @@ async def _run_tasks(node: Node, timeout: float) -> None:
     previous = None
     while True:
         is_late = clock.now() >= deadline
-        work = [await _tasks(features, is_late), await _events(features), await _messages(features)]
+        tasks = await _tasks(features, is_late)
+        messages, unordered_groups = await _messages(features)
+        work = [tasks, messages, await _events(features, unordered_groups)]
         busy = [name for each in work for name in each.busy]
         if busy and is_late:
             names = ", ".join(busy)
@@ -123,7 +125,7 @@ async def _tasks(features: Features, is_late: bool) -> _Work:
     return _Work(names, progress=summary.counts)
 
 
-async def _events(features: Features) -> _Work:
+async def _events(features: Features, unordered_groups: set[str]) -> _Work:
     """Look at the consumer groups."""
     parts = features.event_parts
     await features.kernel.log.barrier(timeout=TIMEOUT)
@@ -134,12 +136,13 @@ async def _events(features: Features) -> _Work:
             continue
         # The lag includes the events that wait for a retry, or for a release with more topics.
         may_be_waiting = group.failing or group.added_patterns
-        if not may_be_waiting or await _has_unblocked_event(parts, group.name):
+        is_ordered = group.name not in unordered_groups
+        if not may_be_waiting or await _has_unblocked_event(parts, group.name, is_ordered):
             busy.append(f"consumer group {group.name!r}")
     return _Work(busy, progress=end)
 
 
-async def _has_unblocked_event(parts: EventParts, name: str) -> bool:
+async def _has_unblocked_event(parts: EventParts, name: str, is_ordered: bool) -> bool:
     """Return whether a group has an unhandled event that isn't failing, or behind one that is."""
     state_machine = parts.consumer_groups.state_machine
     group = state_machine.groups.get(name)
@@ -152,24 +155,27 @@ async def _has_unblocked_event(parts: EventParts, name: str) -> bool:
     async for page in PageIterator(parts.reads, group.event_filter()):
         for stored in page:
             if stored.position in failing:
-                blocked_keys.add(stored.key)
+                if is_ordered:
+                    blocked_keys.add(stored.key)
+                continue
             is_done = is_handled(stored.position, stored.key) or is_passed_over(stored)
             if not is_done and stored.key not in blocked_keys:
                 return True
     return False
 
 
-async def _messages(features: Features) -> _Work:
-    """Look at the handlers that aren't durable, of which only their own nodes know."""
+async def _messages(features: Features) -> tuple[_Work, set[str]]:
+    """Look at the handlers that aren't durable, and also return the unordered groups' names."""
     kernel = features.kernel
     live = {each.node_id for each in kernel.members.all() if each.state is not MemberState.DEAD}
-    activities: dict[str, MessageActivity]
+    activities: dict[str, HandlerActivity]
     activities, silent = await kernel.broadcaster.call_all(
-        ACTIVITY, b"", MessageActivity, ACTIVITY_TIMEOUT, nodes=live
+        ENDPOINT, b"", HandlerActivity, ACTIVITY_TIMEOUT, nodes=live
     )
     busy = [f"node {name}, which doesn't respond" for name in silent]
     for name, activity in sorted(activities.items()):
-        busy += activity.running
-        if activity.is_sending:
+        busy += activity.messages.running
+        if activity.messages.is_sending:
             busy.append(f"the messages of node {name}")
-    return _Work(busy, progress=activities)
+    unordered = {group for each in activities.values() for group in each.unordered_groups}
+    return _Work(busy, progress=activities), unordered

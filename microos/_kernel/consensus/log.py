@@ -92,6 +92,8 @@ class ReplicatedLog:
         )
         self._voter_disks = count_voter_disks((), _NO_MEMBERS)
         """The cache of `_count_voter_disks`. Any thread may replace it, but only as a whole."""
+        self.has_lacked_data_dirs = False
+        """Whether this node has rejected a write because too few voters have data directories."""
         self.is_closed = False
         """Whether the node has stopped, after which all requests fail."""
 
@@ -496,6 +498,7 @@ class ReplicatedLog:
             is_promotion_due = self._members.any_has_data_dir()
             is_final = bool(disks.missing) and not is_promotion_due
             if is_final or self._clock.now() + DATA_DIR_POLL_INTERVAL >= deadline:
+                self.has_lacked_data_dirs |= is_final
                 raise disks.error(what, is_promotion_due=is_promotion_due)
             await self._clock.sleep(DATA_DIR_POLL_INTERVAL)
 

@@ -74,9 +74,6 @@ from microos.event._topic import (
 
 T = TypeVar("T")
 
-ACTIVITY = "microos.messages.activity"
-"""The endpoint that returns a node's `MessageActivity`."""
-
 READER_PREFIX = "microos.subscriptions."
 """Precedes a number to form the name of a subscription from `MessageBus.subscribe`."""
 
@@ -116,7 +113,7 @@ class MessageSubscriber(NamedTuple):
 
 
 class MessageActivity(msgspec.Struct, frozen=True, array_like=True):
-    """What a node's transient handlers are doing, so that a test can wait for them."""
+    """What a node's transient handlers are doing."""
 
     started: int
     """How many messages the handlers have ever been given."""
@@ -193,7 +190,6 @@ class MessageBus:
         )
 
         kernel.calls.serve_inline(ENDPOINT, self._receive)
-        kernel.calls.serve_inline(ACTIVITY, self._report_activity)
         kernel.members.on_change(self._update_declared)
         self.access.on_change(self._check_readers)
 
@@ -359,9 +355,9 @@ class MessageBus:
         self._overloaded.pop(name, None)
         return True
 
-    def _report_activity(self, body: bytes, sender: NodeId, _: DeferredResponder) -> bytes:
+    def activity(self) -> MessageActivity:
         running = tuple([name for name, count in self._running.items() if count])
-        return encode(MessageActivity(self._started, running, self._sender.is_sending))
+        return MessageActivity(self._started, running, self._sender.is_sending)
 
     def _report_overload(self, envelope: MessageEnvelope) -> None:
         name = envelope.subscription

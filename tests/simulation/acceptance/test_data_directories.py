@@ -68,6 +68,8 @@ def test_durable_work_is_refused_until_a_voter_has_a_data_directory() -> None:
             assert await refused(node) == writes(node).keys()
         with pytest.raises(microos.RejectedError, match=r"n0; nothing was stored.*DATA_DIR"):
             await writes(client)["task"]()
+        levels = {each.check: each.level for each in await member.monitor.findings()}
+        assert levels["no_data_directory"] == "critical"
         backup = await member.backup()
         with pytest.raises(microos.RejectedError, match="no data directory"):
             await member.restore(backup)

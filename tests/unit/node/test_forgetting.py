@@ -72,7 +72,6 @@ UNTIL_NEXT_USE = {
     "RaftInbox._proposed",
     "ReachabilityTester._report",
     "RegistrationTracker._trackers",
-    "ReplicatedLog._volatile",
     "ReplicatedLog._voter_disks",
     "WorkerTable.state",  # The next worker to leave prunes the functions of those before it.
     "_ArchiveWrite.requests",

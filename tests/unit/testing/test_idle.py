@@ -47,6 +47,11 @@ async def work(job: str) -> None:
     done.append(job)
 
 
+@relay.on("chore", group="chores", durable=True, ordered=False)
+async def work_in_any_order(job: str) -> None:
+    await work(job)
+
+
 @seeded_cluster(2, relay)
 async def test_events_tasks_and_messages_that_start_each_other(nodes: testing.Cluster) -> None:
     node: Any = nodes[1]
@@ -69,6 +74,18 @@ async def test_a_failing_event_only_excuses_its_own_key(nodes: testing.Cluster) 
     await testing.run_tasks(node)
 
     assert done == ["5"]
+
+
+@pytest.mark.slow
+@seeded_cluster(1, relay)
+async def test_a_failing_event_excuses_no_other_without_order(nodes: testing.Cluster) -> None:
+    node: Any = nodes[0]
+    await node.events.topic("chore").publish("poison", key="a")
+    await node.events.topic("chore").publish("2", key="a")
+
+    await testing.run_tasks(node)
+
+    assert done == ["2"]
 
 
 @pytest.mark.slow
