@@ -33,7 +33,7 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
     lacks: list[str] = []
     try:
         # SIGTERM must raise, or it would leave a partial file behind.
-        with signal_handlers({SIGTERM: _exit_on_signal}), _replacing(file) as output:
+        with signal_handlers({SIGTERM: _exit_on_signal}), _partial_file(file) as output:
             with target.client() as client, client.stream("backup", **options) as pieces:
                 for piece in pieces:
                     if isinstance(piece, bytes):
@@ -41,6 +41,13 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
                     else:
                         omissions, lacks = piece["omissions"], piece["lacks"]
             size = output.tell()
+            # The earlier backup may have the only copy of what this one lacks.
+            if lacks and file.exists():
+                file = file.with_name(f"{file.name}.incomplete")
+            output.flush()
+            sync_file(output.fileno())
+            output.close()
+            os.replace(output.name, file)
     except OSError as error:
         raise StorageError(f"cannot write {file}: {error.strerror}") from error
     lines = [f"{file}: {size} bytes", *(f"not included: {each}" for each in omissions)]
@@ -58,8 +65,8 @@ def _exit_on_signal(number: int, frame: object) -> None:
 
 
 @contextmanager
-def _replacing(file: Path) -> Iterator[BinaryIO]:
-    """Yield a new file, which only replaces `file` once it is complete and durable.
+def _partial_file(file: Path) -> Iterator[BinaryIO]:
+    """Yield a new file beside `file`, to be renamed once it is whole and durable.
 
     A failure or a concurrent backup therefore can't destroy an earlier one.
     """
@@ -67,9 +74,6 @@ def _replacing(file: Path) -> Iterator[BinaryIO]:
     try:
         with open(partial_file, "xb", opener=_open_private) as output:
             yield output
-            output.flush()
-            sync_file(output.fileno())
-        partial_file.replace(file)
     finally:
         with suppress(OSError):  # After a success, it has already been renamed.
             partial_file.unlink()

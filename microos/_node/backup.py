@@ -3,10 +3,10 @@
     state machines at one log index ─▶ the events that they need ─▶ file (`backup_file.py`)
 
 A backup contains the config with its history and audit trail, accounts, policy rules, durable
-buckets, tasks, registrations and peerings, the consumer groups, and the events that some group
-still needs. These only make sense together: a bucket that goes back in time without the offsets of
-the handlers that fill it would never get their events again. Sessions, locks and the ring belong to
-running processes, so they aren't backed up.
+buckets, tasks, registrations and peerings, the consumer groups, and the events.
+These only make sense together: a bucket that goes back in time without the offsets of the handlers
+that fill it would never get their events again. Sessions, locks and the ring belong to running
+processes, so they aren't backed up.
 
 Only a node with the Raft log has all of that, so any other node asks one for the file. If some part
 can't be included, the file has the rest and says what it lacks, and the caller gets an error.
@@ -14,7 +14,6 @@ can't be included, the file has the rest and says what it lacks, and the caller 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
@@ -31,7 +30,7 @@ from microos._kernel.calls.outgoing import CallerStreams
 from microos._kernel.calls.streams import ItemReceiver
 from microos._kernel.consensus.ask_member.failover import BEST_EFFORT_MEMBERS, MemberAsker
 from microos._kernel.consensus.feed.protocol import BACKUP
-from microos._kernel.storage.files import FORMAT, without_advice
+from microos._kernel.storage.files import FORMAT
 from microos._node.backup_file import (
     BUCKET_STATE_MACHINES,
     ON_EVERY_NODE,
@@ -42,15 +41,12 @@ from microos._node.backup_file import (
 )
 from microos.errors import (
     IncompleteBackupError,
-    LimitError,
     MicroosError,
     NoQuorumError,
     RejectedError,
-    UnavailableError,
 )
-from microos.event._backup import copy_events
+from microos.event._backup import CopiedEvents, copy_events
 from microos.event._groups.state_machine import GroupStateMachine
-from microos.event._log.local import EventLog
 from microos.event._log.state_machine import EventStateMachine
 from microos.kv._durable.state_machine import DurableStateMachine
 from microos.raft.composite import CompositeStateMachine
@@ -130,42 +126,14 @@ async def _from_own_log(features: Features, request: BackupRequest) -> Backup:
         event_chunks = state.snapshot_only([EventStateMachine.number])
         chunks += group_chunks
 
-        room = limits.SNAPSHOT_MAX - sum(map(len, chunks))
-        copy = partial(_copy_events, log, [*event_chunks, *group_chunks], room)
-        files: dict[str, bytes] = {}
-        lacks: tuple[str, ...] = ()
-        # If the events that were asked for can't be had, settle for fewer rather than for none.
-        for everything in (True, False) if request.all_events else (False,):
-            try:
-                event_chunks, files = await copy(everything=everything)
-            except (LimitError, UnavailableError) as error:
-                what = "events that no group needs" if everything else "events and dead letters"
-                lacks = (f"the {what} ({without_advice(error)})",)
-            else:
-                chunks += event_chunks
-                break
-    return await _encode(features, epoch, mark, chunks, files, lacks)
-
-
-async def _copy_events(
-    log: EventLog, chunks: Sequence[bytes], room: int, *, everything: bool
-) -> tuple[list[bytes], dict[str, bytes]]:
-    """Return the state of the event log, and the files that it refers to.
-
-    Args:
-        chunks: A snapshot of the event log and the groups.
-        room: The bytes that the result may take.
-        everything: Whether to include the events that no group needs.
-    """
-    events, groups = EventStateMachine(), GroupStateMachine()
-    state = CompositeStateMachine(1, (events, groups))
-    state.replace(chunks)
-    files = await copy_events(log, events, groups, everything=everything, room=room)
-    event_chunks = state.snapshot_only([events.number])
-    if sum(map(len, (*event_chunks, *files.values()))) > room:
-        size_max = limits.SNAPSHOT_MAX // limits.MIB
-        raise LimitError(f"the events exceed the backup size limit of {size_max} MiB")
-    return event_chunks, files
+        events, groups = EventStateMachine(), GroupStateMachine()
+        copies = CompositeStateMachine(1, (events, groups))
+        copies.replace([*event_chunks, *group_chunks])
+        used = sum(map(len, (*chunks, *event_chunks))) - sum(events.open.topic_sizes().values())
+        room = max(0, limits.SNAPSHOT_MAX - used)
+        copied = await copy_events(log, events, groups, everything=request.all_events, room=room)
+    chunks += copies.snapshot_only([events.number])
+    return await _encode(features, epoch, mark, chunks, copied)
 
 
 async def serve_backup(features: Features, call: IncomingCall) -> bytes:
@@ -248,8 +216,8 @@ async def _without_log(features: Features) -> Backup:
         chunks += empty.snapshot_only(BUCKET_STATE_MACHINES)
         numbers += BUCKET_STATE_MACHINES
     why = f"no node with the Raft log responded to {kernel.name!r}"
-    lacks = tuple(f"{each} ({why})" for each in describe_missing(numbers))
-    return await _encode(features, state.epoch, mark, chunks, {}, lacks)
+    lacks = [f"{each} ({why})" for each in describe_missing(numbers)]
+    return await _encode(features, state.epoch, mark, chunks, CopiedEvents(lacks=lacks))
 
 
 # On any node.
@@ -268,11 +236,12 @@ async def _encode(
     epoch: int,
     mark: SnapshotMark,
     chunks: list[bytes],
-    files: dict[str, bytes],
-    lacks: tuple[str, ...],
+    copied: CopiedEvents,
 ) -> Backup:
     kernel = features.kernel
-    header = BackupHeader(epoch, len(chunks), FORMAT, kernel.local.cluster_id.hex(), lacks)
+    files, lacks = copied.files, tuple(copied.lacks)
+    cluster_id = kernel.local.cluster_id.hex()
+    header = BackupHeader(epoch, len(chunks), FORMAT, cluster_id, lacks, copied.missing)
     nonce = b"" if kernel.keyring is None else kernel.runtime.entropy(12)
     # Encoding and encrypting a large backup would block the event loop.
     work = partial(encode_backup, BackupFile(mark, header, chunks, files), kernel.keyring, nonce)

@@ -79,6 +79,8 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """The ID of the cluster that was backed up, in hexadecimal. Format 5 didn't record it."""
     lacks: tuple[str, ...] | None = None
     """What an incomplete backup lacks, and why. Format 6 and earlier don't record it."""
+    missing: dict[str, Annotated[int, msgspec.Meta(ge=1)]] = {}
+    """For each group whose unfinished events the file lacks, at least how many."""
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):

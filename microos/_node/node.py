@@ -574,12 +574,13 @@ class Node(NodeHandle):
         """Return a backup of the cluster's durable data, ready to be written to a file.
 
         It has the config with its history, the accounts, the policy, the durable buckets, the
-        tasks, the consumer offsets, the dead letters, and the events that some group has yet to
-        handle, all at a single position in the Raft log. If the cluster has a secret, the backup is
-        encrypted. Cancelling a backup has no effect on the cluster.
+        tasks, the consumer offsets, the dead letters, and the events, all at a single position in
+        the Raft log. If the events don't all fit, it has those that some group has yet to handle.
+        If the cluster has a secret, the backup is encrypted. Cancelling it has no effect.
 
         Args:
-            events: If true, also include the events that no group needs. Defaults to false.
+            events: If true, the backup counts as incomplete unless it also has the events that no
+                group needs. Defaults to false.
             stale: If true, back up a node's local state without asking a quorum to confirm that the
                 state is up to date. Use this option when the cluster has lost quorum. Defaults to
                 false.
@@ -623,8 +624,9 @@ class Node(NodeHandle):
                 makes progress. Defaults to 30.
 
         Returns:
-            A description of each kind of data that the backup lacks, which is also logged. It is
-            empty for a complete backup.
+            A description of each kind of data that the backup lacks, which is also logged. That
+            includes Kafka's offsets, which aren't rewound, and any groups without consumers that
+            the restore has deleted. It is usually empty.
 
         Raises:
             UnavailableError: If a quorum of voters didn't respond in time, or this node's disk is

@@ -37,7 +37,11 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.event._groups.group import GroupLoss
+from microos.event._groups.state_machine import GroupStateMachine
+from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import EventStateMachine
+from microos.event._store import EventPage
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.configuration import voters
 from microos.raft.entry import CommandStamp
@@ -88,8 +92,10 @@ async def restore(
             epoch=max(ends_epoch, file.header.epoch) + 1,
             source=file.header.cluster_id or _guess_cluster_id(kernel, file),
             running=dict(features.peering.state_machine.peerings),
+            own_log=await _own_log(features, file, deadline),
+            now=clock.wall(),
         )
-        numbers, upload = await kernel.runtime.work(adapt)
+        numbers, groups, upload = await kernel.runtime.work(adapt)
     except (StorageError, RemoteProtocolError) as error:
         # The snapshot decoder's own advice is meant for a member's snapshots.
         is_corrupt = error.reason == "damaged"
@@ -101,6 +107,7 @@ async def restore(
             reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",
         ) from error
     lacks = describe_missing(numbers) if file.header.lacks is None else file.header.lacks
+    lacks += _describe_event_gaps(features, groups)
     del file, decode, adapt
 
     await kernel.log.require_data_dirs("the backup's data", deadline - clock.now())
@@ -121,15 +128,55 @@ def _guess_cluster_id(kernel: Kernel, file: BackupFile) -> str:
     return kernel.local.cluster_id.hex() if is_ours else ""
 
 
+async def _own_log(features: Features, file: BackupFile, deadline: float) -> EventPage | None:
+    """Describe our event log, if the backup is this cluster's and lacks some groups' events."""
+    kernel = features.kernel
+    if not file.header.missing or file.header.cluster_id != kernel.local.cluster_id.hex():
+        return None
+    with features.event_parts.read_timeout("restore", deadline - kernel.runtime.clock.now()):
+        return await features.event_parts.store.search(EventFilter(), limit=0)
+
+
+def _describe_event_gaps(features: Features, restored: set[str] | None) -> tuple[str, ...]:
+    """Describe what this cluster's handlers may miss, although the file has all that it can.
+
+    Args:
+        restored: The names of the backup's groups, or None if the cluster keeps its own.
+    """
+    gaps = []
+    if features.event_parts.broker is not None:
+        gaps.append(
+            "Kafka's events and offsets, so no group handles those events again (to repeat what "
+            "the restore has undone, stop the consumers and reset their offsets in Kafka to the "
+            "time of the backup; the dead letters since then are only in Kafka's TOPIC.dlq)"
+        )
+    # A consumer that is running creates its group again at once.
+    idle = [each.name for each in features.event_parts.failures.summarize(0) if not each.consumers]
+    if restored is not None and (deleted := sorted(set(idle) - restored)):
+        gaps.append(
+            f"the consumer groups {', '.join(deleted)}, which have been deleted (start their "
+            'consumers now, because one with start="latest" skips what is published until then)'
+        )
+    return tuple(gaps)
+
+
 def _adapt(
-    file: BackupFile, *, epoch: int, source: str, running: dict[str, Peering]
-) -> tuple[tuple[int, ...], bytes]:
-    """Return the numbers of a backup's state machines, and the encoded `Replacement` for them.
+    file: BackupFile,
+    *,
+    epoch: int,
+    source: str,
+    running: dict[str, Peering],
+    own_log: EventPage | None,
+    now: float,
+) -> tuple[tuple[int, ...], set[str] | None, bytes]:
+    """Return a backup's state machine numbers, its groups if any, and its encoded `Replacement`.
 
     Args:
         epoch: The epoch that the restore begins.
         source: The ID of the cluster that was backed up.
         running: The peerings that this cluster has now.
+        own_log: The result of `_own_log`.
+        now: The Unix time.
 
     Raises:
         RemoteProtocolError: If the state can't be loaded.
@@ -138,15 +185,35 @@ def _adapt(
     copies = empty_state()
     state = CompositeStateMachine(epoch, copies)
     numbers = state.replace(file.chunks)
+    (events,) = [copy for copy in copies if isinstance(copy, EventStateMachine)]
+    # Replacing our log with an incomplete copy would erase the very events that the copy lacks. But
+    # the backup's offsets only apply to the log that it was taken from, and would skip the events
+    # of any other.
+    keeps_log = (
+        own_log is not None
+        and own_log.provenance == events.provenance
+        and own_log.position >= events.last
+    )
+    if keeps_log:
+        numbers = tuple([each for each in numbers if each != events.number])
+
+    groups = None
     for copy in copies:
         if isinstance(copy, PeeringStateMachine):
             copy.pause_all_except(running)
+        elif isinstance(copy, GroupStateMachine) and copy.number in numbers:
+            groups = set(copy.groups)
+            for name, group in copy.groups.items():
+                if not keeps_log and (count := file.header.missing.get(name)):
+                    group.loss = GroupLoss(group.loss.count + count, now)
         elif isinstance(copy, EventStateMachine):
             # The events in a backup of format 5 age by log time, which is about to become ours.
             copy.ensure_clock(CommandStamp(file.header.epoch, mark.index, mark.term, mark.time))
             provenance = copy.provenance
             copy.provenance = provenance.after_restore(source, file.header.epoch, copy.last, epoch)
-    return numbers, encode(Replacement(epoch, mark.time, state.snapshot_only(numbers), file.files))
+    files = {} if keeps_log else file.files
+    replacement = Replacement(epoch, mark.time, state.snapshot_only(numbers), files)
+    return numbers, groups, encode(replacement)
 
 
 class _Restorer:

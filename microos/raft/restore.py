@@ -15,7 +15,8 @@ Three rules make this safe:
    since. As it is, either those writes were refused, or that command is.
 3. Sessions from before the restore can't write to the replaced state machines. Otherwise, a
    consumer's last offset could arrive just after the restore, and skip events whose effects the
-   restore has undone.
+   restore has undone. `ReplicatedLog.submit` resends a command of the shared session in a new one,
+   so a command that rests on an earlier command or read must name its session or its epoch.
 
 The Raft log and its voters carry on. The epoch only makes positions jump (`pack_position`), so that
 new fencing tokens and revisions exceed those of the cluster that the backup came from.

@@ -44,13 +44,13 @@ async def backup(
 
     The command writes a consistent snapshot to FILE, containing the config and its history, the
     accounts, the policy, the durable buckets, the tasks, the consumer offsets, the dead letters and
-    the events that some group has yet to handle. The backup is encrypted if the cluster has a
-    secret. Locks, in-memory buckets, databases and data on external engines aren't included, and
-    the command lists what it has left out. If the events don't fit, it saves everything else, marks
-    the file as incomplete, and fails.
+    the events. The backup is encrypted if the cluster has a secret. Locks, in-memory buckets,
+    databases and data on external engines aren't included, and the command lists what it has left
+    out. If the events that the groups need don't fit, it saves everything else, marks the file as
+    incomplete, and fails. If FILE exists, the incomplete file is named FILE.incomplete.
 
     Args:
-        events: Also include the events that no group needs.
+        events: Fail unless the events that no group needs are included too. They are if they fit.
         stale: Back up a node's possibly stale replica, even if the cluster has no quorum.
 
     Example:
@@ -75,7 +75,9 @@ def _omissions(node: Node, *, has_all_events: bool) -> list[str]:
     kernel = features_of(node).kernel
     omissions = ["in-memory buckets and locks"]
     if not has_all_events:
-        omissions.append("events that no consumer group needs; add --events to include them")
+        omissions.append(
+            "events that no consumer group needs, unless all fit; --events checks that"
+        )
 
     remedy = "back them up with that server's own tools"
     for setting, url, _problem, _age in kernel.engines.report():
@@ -113,8 +115,8 @@ async def restore(
 
     This replaces the config, accounts, policy, durable buckets, tasks, events and consumer offsets
     with those in FILE, on all nodes or on none. In-memory buckets are unaffected, and fencing
-    tokens continue to increase monotonically. If the backup lacks some of that data, the command
-    says so.
+    tokens continue to increase monotonically. Events and offsets in Kafka stay as they are. If
+    the backup lacks some of the cluster's data, the command says so.
 
     If all machines were lost, first start a new cluster with the same cluster secret and label,
     then restore the backup into it. Peerings that the cluster didn't already have are paused until

@@ -65,7 +65,7 @@ async def leave_orders_waiting(nodes: testing.Cluster) -> None:
     [("leader", "in place"), ("learner", "new"), ("observer", "in place"), ("client", "new")],
 )
 def test_every_order_is_counted_once_after_restoring_a_default_backup(
-    role: str, target: str, seed: int
+    role: str, target: str, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = microos.Settings.local(raft={"voters": 1, "learners": 1})
 
@@ -78,8 +78,10 @@ def test_every_order_is_counted_once_after_restoring_a_default_backup(
     @testing.cluster(4, seed=seed, settings=settings)
     async def scenario(nodes: testing.Cluster) -> None:
         await leave_orders_waiting(nodes)
-        backup = await having_role(nodes).backup()
-        assert len(backup) < 18 * len(PADDING)  # It spares the events that have been handled.
+        with monkeypatch.context() as patch:
+            set_limits(patch, SNAPSHOT_MAX=30 * len(PADDING))
+            backup = await having_role(nodes).backup()
+        assert len(backup) < 18 * len(PADDING)  # The handled events did not fit.
 
         if target == "new":
             for number in range(4):
@@ -139,5 +141,91 @@ def test_a_backup_of_all_events_that_do_not_fit_has_those_that_a_group_needs(
         await nodes[0].restore(caught.value.data)
         found = await nodes[0].events.search("order.paid", limit=100)
         assert {each.value[0] for each in found} >= set(range(20, 35))
+
+    scenario()
+
+
+def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mail = microos.Service("mail")
+    welcomed: list[str] = []
+
+    @mail.on("welcome", group="mail", durable=True)
+    async def welcome(name: str) -> None:
+        welcomed.append(name)
+
+    @testing.cluster(4, seed=seed)
+    async def scenario(nodes: testing.Cluster) -> None:
+        await redeploy(nodes, WORKER, mail)
+        await nodes[WORKER].wait_ready()
+        await leave_orders_waiting(nodes)
+        await nodes[0].events.topic("welcome", str).publish("ada")
+        with monkeypatch.context() as patch:
+            set_limits(patch, SNAPSHOT_MAX=5 * len(PADDING))
+            with pytest.raises(microos.IncompleteBackupError, match="groups books ") as caught:
+                await nodes[0].backup()
+        for number in range(4):
+            nodes.crash(number)
+        for number in range(4):
+            nodes.restart(number, disk=False)
+        await nodes.ready()
+
+        await nodes[WORKER].restore(caught.value.data)
+
+        lost = {each.name: each.lost for each in await nodes[0].events.groups()}
+        assert lost == {"books": 16, "mail": 0}
+        await redeploy(nodes, WORKER, mail)
+        await nodes.sleep(10.0)
+        assert welcomed == ["ada"]
+
+    scenario()
+
+
+def test_a_backup_has_the_events_of_a_group_whose_hold_has_ended(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos.event._groups.node_groups.CHECK_INTERVAL", 5.0)
+    monkeypatch.setattr("microos.event._groups.state_machine.ABANDONED_AFTER", 10_000_000)
+
+    @testing.cluster(4, seed=seed)
+    async def scenario(nodes: testing.Cluster) -> None:
+        await leave_orders_waiting(nodes)
+        await nodes.sleep(25.0)
+        assert [each.is_holding for each in await nodes[0].events.groups()] == [False]
+        backup = await nodes[0].backup()
+
+        assert await nodes[0].restore(backup) == ()
+
+        await redeploy(nodes, WORKER, books())
+        await nodes.sleep(20.0)
+        paid = await ledger(nodes[0]).get("paid")
+        assert sorted(paid or []) == [order for order in range(35) if order != POISON]
+
+    scenario()
+
+
+def test_a_restore_names_the_groups_without_consumers_that_it_deletes(seed: int) -> None:
+    @testing.cluster(4, seed=seed)
+    async def scenario(nodes: testing.Cluster) -> None:
+        backup = await nodes[0].backup()
+        await leave_orders_waiting(nodes)
+
+        (notice,) = await nodes[WORKER].restore(backup)
+
+        assert "groups books" in notice
+        assert await nodes[0].events.groups() == []
+
+    scenario()
+
+
+def test_a_default_backup_has_the_events_whose_consumer_is_yet_to_be_deployed(seed: int) -> None:
+    @testing.cluster(1, seed=seed)
+    async def scenario(nodes: testing.Cluster) -> None:
+        await pay(nodes[0], 1, 2)
+
+        await nodes[0].restore(await nodes[0].backup())
+
+        assert [each.value[0] for each in await nodes[0].events.search("order.paid")] == [1, 2]
 
     scenario()

@@ -57,9 +57,7 @@ class Disasters:
             return
         with pytest.MonkeyPatch.context() as monkeypatch:
             set_limits(monkeypatch, SNAPSHOT_MAX=0)
-            with pytest.raises(microos.IncompleteBackupError) as without_events:
-                await cluster[0].backup()
-        self.backups[cluster].append(without_events.value.data)
+            self.backups[cluster].append(await cluster[0].backup())  # No event fits.
 
     async def restore(self) -> None:
         cluster = self.random.choice([self.eu, self.us, self.us, self.us])

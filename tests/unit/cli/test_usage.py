@@ -108,6 +108,13 @@ def test_an_incomplete_backup_is_saved_but_fails(
     assert (tmp_path / "monday").read_bytes() == b"the rest"
     assert "lacks the events" in capsys.readouterr().err
 
+    (tmp_path / "tuesday").write_bytes(b"whole")
+    assert run(["backup", str(tmp_path / "tuesday")]) == 5
+
+    assert (tmp_path / "tuesday").read_bytes() == b"whole"
+    assert (tmp_path / "tuesday.incomplete").read_bytes() == b"the rest"
+    assert "tuesday.incomplete" in capsys.readouterr().err
+
 
 def test_a_backup_refuses_to_replace_a_pipe_or_a_link(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
