@@ -68,8 +68,10 @@ def _check_losses(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         if not group.is_holding and (group.lost or group.lag):
             problem = (
                 f"consumer group {group.name} has had no consumer for a week, so it loses its "
-                f"unhandled events as they expire; it has lost {lost}"
+                "unhandled events as they expire"
             )
+            if group.lost:
+                problem += f"; it has lost {lost}"
         elif group.lost and (
             not group.consumers or snapshot.time - group.lost_at < DATA_LOSS_WINDOW
         ):

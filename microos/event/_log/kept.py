@@ -8,6 +8,7 @@ from shlex import quote
 
 import msgspec
 
+from microos.errors import LimitError, MicroosError, root_cause
 from microos.event._log.provenance import Position
 from microos.event._topic import matches_any
 
@@ -29,6 +30,16 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     @property
     def is_full(self) -> bool:
         return self.used >= self.size
+
+
+FILLED_SHARE = "has filled its share of"
+"""Tells a share's rejection from a quota's. The Raft log passes on no facts of an error."""
+
+
+def is_share_rejection(error: MicroosError) -> bool:
+    """Return whether an operation, or a call that it made, has failed because a share is full."""
+    cause = root_cause(error)
+    return isinstance(cause, LimitError) and FILLED_SHARE in str(cause)
 
 
 def share_advice(group: str) -> str:

@@ -5,7 +5,8 @@ Threads: any.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 
 from msgspec.structs import replace
 
@@ -14,7 +15,8 @@ from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.batches import BatchWriter
-from microos.errors import UncertainError
+from microos.errors import LimitError, UncertainError
+from microos.event._log.kept import is_share_rejection
 from microos.event._log.state_machine import (
     EventStateMachine,
     PausePublishing,
@@ -34,6 +36,9 @@ second. That would slow down lock and configuration updates, which use the same 
 
 TIMEOUT = 5.0
 """Seconds that the leader waits for `PausePublishing` to be committed."""
+
+handled_topic: ContextVar[Callable[[], str]] = ContextVar("microos_handled_topic", default=str)
+"""Returns the topic of the event whose durable handler is running, or an empty string."""
 
 
 class EventPublisher:
@@ -58,8 +63,18 @@ class EventPublisher:
             LimitError: If a topic has reached its quota, or a group's share is full.
             MicroosError: Any error raised by `kernel.log.execute`.
         """
+        now = self._kernel.runtime.clock.now
+        deadline = now() + timeout
         try:
-            return await self._batches.submit(records, records, timeout)
+            try:
+                return await self._batches.submit(records, records, timeout)
+            except LimitError as error:
+                cause = handled_topic.get()()
+                if not (cause and is_share_rejection(error)) or now() >= deadline:
+                    raise
+            # A handler may pass some full shares. A command has one cause, so we can't batch this.
+            (result,) = await self._commit([records], deadline - now(), None, cause)
+            return result
         except UncertainError as error:
             raise UncertainError(
                 f"the event was sent but not acknowledged within {timeout:g} s, so it may or may "
@@ -80,11 +95,17 @@ class EventPublisher:
         )
 
     async def _commit(
-        self, requests: list[Sequence[bytes]], timeout: float, session: NodeSession | None
+        self,
+        requests: list[Sequence[bytes]],
+        timeout: float,
+        session: NodeSession | None,
+        cause: str = "",
     ) -> list[PublishResult]:
         batch = tuple(record for records in requests for record in records)
         wall = clamp_time(self._kernel.runtime.clock.wall())
-        command = PublishEvents(batch, closes_old_chunk=True, wall=wall, spares_needed=True)
+        command = PublishEvents(
+            batch, closes_old_chunk=True, wall=wall, spares_needed=True, cause=cause
+        )
         result = await self._kernel.log.execute(
             EventStateMachine, command, timeout=timeout, session=session
         )

@@ -44,7 +44,7 @@ from microos._kernel.consensus.retention import ClockReading, ClockTime, Retenti
 from microos.errors import ConflictError, LimitError, OverloadedError, RemoteProtocolError
 from microos.event._log.chunk import EventChunk, decode_chunk
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
-from microos.event._log.kept import RemovedTopics, Share, share_advice
+from microos.event._log.kept import FILLED_SHARE, RemovedTopics, Share, share_advice
 from microos.event._log.provenance import (
     PERIODS_KNOWN,
     PERIODS_MAX,
@@ -91,6 +91,8 @@ class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The publisher's wall clock, which the logs of 0.6 lack."""
     spares_needed: bool = False
     """Always true in new entries. The module's docstring explains those of format 6 and earlier."""
+    cause: str = ""
+    """The topic of the event whose handler publishes these, if a full share has rejected them."""
 
 
 class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -501,7 +503,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self._record(ClockReading((stamp.epoch, stamp.term), command.wall), stamp)
         if command.closes_old_chunk and self._is_open_chunk_old(stamp):
             self._close(stamp)  # Events that have filled a quota would otherwise never expire.
-        self._require_room(records, command.records)
+        self._require_room(records, command.records, command.cause)
 
         # Nothing below may fail, because a command's events are appended atomically.
         positions: list[int] = []
@@ -540,7 +542,9 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         notifications.append(EventsAppended())
         return PublishResult(tuple(positions))
 
-    def _require_room(self, records: list[EventRecord], encoded: tuple[bytes, ...]) -> None:
+    def _require_room(
+        self, records: list[EventRecord], encoded: tuple[bytes, ...], cause: str
+    ) -> None:
         """Reject events if they would exceed a limit or quota.
 
         Args:
@@ -552,7 +556,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             for record, data in zip(records, encoded, strict=True)
             if not record.id or self._ids.find(record.topic, record.id) is None
         ]
-        self._require_space(new)
+        self._require_space(new, cause)
 
         # Every explicit ID is remembered for deduplication, so their number needs a limit too.
         new_ids = sum(1 for record, _size in new if record.id)
@@ -562,7 +566,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 "ten minutes; reduce the publish rate or omit `id=`"
             )
 
-    def _require_space(self, new: list[tuple[EventRecord, int]]) -> None:
+    def _require_space(self, new: list[tuple[EventRecord, int]], cause: str = "") -> None:
         """Reject events, given with their sizes, if the disks, a share or a quota lack room."""
         if new and self.is_paused:
             raise LimitError(
@@ -576,7 +580,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             # Dead letters and their retries finish a group's events, so they always pass.
             new_work = [event.topic for event, _ in new if not is_redelivery(event)]
             for topic in filter(is_broker_topic, dict.fromkeys(new_work)):
-                self._require_room_to_keep(topic)
+                self._require_room_to_keep(topic, cause)
         added: dict[str, int] = {}
         for event, size in new:
             if event.topic in self.retention.quotas:
@@ -592,10 +596,10 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                     reason="quota",
                 )
 
-    def _require_room_to_keep(self, topic: str) -> None:
-        if group := self.full_group(topic):
+    def _require_room_to_keep(self, topic: str, cause: str) -> None:
+        if group := self.full_group(topic, cause):
             raise LimitError(
-                f"cannot publish to {topic!r}: consumer group {group!r} has filled its share of "
+                f"cannot publish to {topic!r}: consumer group {group!r} {FILLED_SHARE} "
                 f"{self._full_shares[group].size} bytes with unhandled events and dead letters "
                 f"that it keeps beyond the retention policy; {share_advice(group)}",
                 reason="quota",
@@ -607,12 +611,21 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 "nothing was stored; retry later, or move the events to Kafka"
             )
 
-    def full_group(self, topic: str) -> str:
-        """Return a group whose full share stops a topic, or an empty string."""
+    def full_group(self, topic: str, cause: str = "") -> str:
+        """Return a group whose full share stops a topic, or an empty string.
+
+        Args:
+            cause: The topic of the event whose handler is publishing. The shares that stop this
+                topic let the handler pass, because they could never empty otherwise. They admit no
+                new work for it, so what it adds is limited by its backlog.
+        """
         if not is_broker_topic(topic):  # Platform events and dead letters are never refused.
             return ""
-        full = self._full_shares.items()
-        return min((name for name, each in full if matches_any(each.patterns, topic)), default="")
+        full = self._full_shares
+        stopping = [name for name, each in full.items() if matches_any(each.patterns, topic)]
+        if cause and is_broker_topic(cause):
+            stopping = [name for name in stopping if not matches_any(full[name].patterns, cause)]
+        return min(stopping, default="")
 
     def room(self, topic: str) -> float:
         """Return the bytes that a topic can still take, which is infinite by default."""

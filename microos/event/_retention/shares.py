@@ -3,7 +3,7 @@
 A group's *share* is a quarter of the retention size. When it is full, the group's firm claims make
 the log refuse new events on its topics, whereas its loose claims lose their oldest events
 (`event/_groups/holds.py`). The two kinds are counted apart, so that loose claims can never be the
-cause of a refusal.
+cause of a rejection.
 """
 
 from __future__ import annotations
