@@ -31,14 +31,16 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import ResultSet, allow_join_result
+from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
 
 from microos._base import limits
 from microos._base.telemetry.log_record import safe_excerpt
-from microos.errors import LimitError
+from microos.errors import LimitError, UnavailableError, UncertainError
 from microos.integrations.celery._cluster import (
     RETENTION,
     URL,
+    failed_sends,
     logger,
     require_plain_url,
     with_node,
@@ -216,12 +218,18 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if chord.size is None:
             with_node(lambda node: self._chords(node, _Chord).delete(group))
         elif chord.starter == us:
-            self._start_body(request, sorted(parts.values(), key=lambda each: each.position), us)
+            in_order = sorted(parts.values(), key=lambda each: each.position)
+            if not self._start_body(request, in_order, us):
+                return
             with_node(lambda node: self._chords(node, _Chord).delete(group))
             with_node(lambda node: self._chords(node, _Part).delete_many([counter, *keys]))
 
-    def _start_body(self, request: Any, parts: list[_Part], starter: str) -> None:
-        """Send the body with the parts' results, or fail it and call its error callbacks."""
+    def _start_body(self, request: Any, parts: list[_Part], starter: str) -> bool:
+        """Send the body with the parts' results, or fail it and call its error callbacks.
+
+        Returns:
+            False if the body can't be sent yet, so that the parts are still needed.
+        """
         body = self.app.signature(request.chord)
         try:
             results = [self._result_of(part) for part in parts]
@@ -233,12 +241,21 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             tag = sha256(f"{request.group}/{starter}".encode()).hexdigest()[:32]
             body.apply_async((results,), delivery_tag=tag)
         except Exception as error:
+            # Raising would make Celery report this part as failed, and so fail the chord. Instead,
+            # `run_message` keeps the part's task as a failure, whose retry gets here again.
+            lacks_room = isinstance(error, LimitError) and error.reason == "quota"
+            is_outage = isinstance(error, UnavailableError | UncertainError | OperationalError)
+            if (lacks_room or is_outage) and (failures := failed_sends.get()) is not None:
+                failures.has_any = True
+                failures.chord_problem = str(error)
+                return False
             logger.error("the chord %s has failed: %s", request.group, error)
             failure = error
             if not isinstance(error, ChordError):
                 failure = ChordError(f"Callback error: {error!r}")
                 failure.__cause__ = error
             self.chord_error_from_stack(body, failure)
+        return True
 
     def _result_of(self, part: _Part) -> Any:
         state, result = self.decode(part.outcome)

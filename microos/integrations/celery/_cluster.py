@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -76,6 +77,22 @@ def _node_for_sender() -> Any:
             settings.data_dir,
         )
     return blocking.lazy(settings=settings.replace(agent=True))
+
+
+@dataclass
+class FailedSends:
+    """What a running task has failed to send.
+
+    A message holds the only copy of the rest of its workflow. Celery reports a next step that it
+    can't send as if the task had raised, and the message would then expire with that work undone.
+    """
+
+    has_any: bool = False
+    chord_problem: str = ""
+    """Why the body of the task's chord is still unsent. Celery doesn't hear of this."""
+
+
+failed_sends: ContextVar[FailedSends | None] = ContextVar("microos_failed_sends", default=None)
 
 
 def with_node(operation: Callable[[Any], T]) -> T:

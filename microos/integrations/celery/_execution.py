@@ -32,6 +32,7 @@ from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import _state, signals, states
 from celery.app import trace
 from celery.exceptions import (
+    ChordError,
     Ignore,
     MaxRetriesExceededError,
     Reject,
@@ -43,7 +44,6 @@ from celery.exceptions import (
 )
 from celery.utils.nodenames import default_nodename
 from celery.worker import state as worker_state
-from kombu.exceptions import OperationalError
 from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
@@ -53,8 +53,8 @@ from microos._base.python.internals import read_internal
 from microos._endpoints.remote import remote
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.membership.starvation import SUSPENSION_MIN
-from microos.errors import MicroosError, RejectedError
-from microos.integrations.celery._cluster import WorkerStandIn, with_node
+from microos.errors import RejectedError
+from microos.integrations.celery._cluster import FailedSends, WorkerStandIn, failed_sends, with_node
 from microos.integrations.celery._control import revocation_of
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
@@ -114,9 +114,14 @@ def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
         # Usually, the serializer isn't accepted. Whoever waits for the result should be told.
         task.backend.mark_as_failure(json.loads(envelope)["headers"]["id"], error)
         _fail(task, error, is_reported=False)
+    token = failed_sends.set(delivery.failed_sends)
     try:
-        return delivery.handle()
+        state = delivery.handle()
+        if problem := delivery.failed_sends.chord_problem:
+            _fail(task, ChordError(f"its chord's body hasn't been sent: {problem}"))
+        return state
     finally:
+        failed_sends.reset(token)
         worker_state.task_ready(delivery.request)
 
 
@@ -132,6 +137,7 @@ class _Delivery:
         self._error: BaseException | None = None
         """What the task has raised."""
         self._wants_requeue = False
+        self.failed_sends = FailedSends()
 
         self._envelope = envelope
         self._body = body
@@ -202,11 +208,8 @@ class _Delivery:
         if isinstance(error, Reject) and self._wants_requeue:
             self._requeue()
             return str(states.REJECTED)
-        # Celery raises `Reject` if it can't send a task's retry, whose work is then still undone.
-        is_unsent = isinstance(error, Reject) and isinstance(
-            error.reason, MicroosError | OperationalError
-        )
-        _fail(self._task, error, has_raised=not is_unsent)
+        # A retry, a replacement, a callback or a next step that wasn't sent is still undone.
+        _fail(self._task, error, has_raised=not self.failed_sends.has_any)
 
     def _requeue(self) -> None:
         """Enqueue the same message again, marked as a broker would mark it."""

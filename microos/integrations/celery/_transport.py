@@ -31,6 +31,7 @@ from microos.integrations.celery._cluster import (
     URL,
     WorkerStandIn,
     bridged_apps,
+    failed_sends,
     is_our_url,
     logger,
     require_plain_url,
@@ -65,9 +66,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             priority = min(int(properties["priority"] or 0), limits.TASK_PRIORITY_MAX)
             if any(name in options for name in REDIS_PRIORITY_OPTIONS):
                 priority = -priority
-            for queue in self._queues_for(exchange, routing_key):
-                _warn_if_unknown(queue)
-                send(message, queue, priority)
+            try:
+                for queue in self._queues_for(exchange, routing_key):
+                    _warn_if_unknown(queue)
+                    send(message, queue, priority)
+            except Exception:
+                if (failures := failed_sends.get()) is not None:
+                    failures.has_any = True
+                raise
         elif "hostname" not in message["headers"]:  # That is an event, which only Flower wants.
             raise NotImplementedError(
                 f"{URL} only carries Celery's tasks, in `task_protocol` 2; send other messages "

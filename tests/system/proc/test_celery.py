@@ -769,3 +769,39 @@ def test_a_task_that_has_raised_expires_but_a_lost_one_is_kept(site: Site) -> No
     lost, raised = ids.split()
     eventually(lambda: raised not in site.run("microos", "task", "list")[1], "it has expired")
     assert lost in site.run("microos", "task", "list", "--state", "failed")[1]
+
+
+SHIPPING = """
+@app.task
+def ship(order, padding=""):
+    if not (FOLDER / "repaired").exists():
+        os._exit(9)
+    return order
+"""
+
+
+def test_a_workflow_whose_next_step_is_rejected_is_kept_for_a_retry(site: Site) -> None:
+    (site.path / "shop/tasks.py").write_text(SOURCE + SHIPPING)
+    site.worker(MICROOS_TASK__RESULT_TTL="1", MICROOS_TASK__QUOTA="1048576")
+    site.script(
+        "from celery import chord\n"
+        "ship.delay(0, 'x' * 400_000).get(60, propagate=False)\n"  # This fills the room.
+        "import time; time.sleep(1)\n"
+        "(add.s(1, 2).set(task_id='link') | ship.s().set(task_id='chain')).delay()\n"
+        "chord([add.s(3, 4).set(task_id='part')])(ship.s().set(task_id='chord'))"
+    )
+
+    def microos_task(*arguments: str) -> str:
+        return site.run("microos", "task", *arguments)[1]
+
+    def failed() -> set[str]:
+        return set(microos_task("list", "--state", "failed").split())
+
+    eventually(lambda: {"link", "part"} <= failed(), "both are kept")
+    site.open_gate("repaired")
+    microos_task("bulk", "delete", "celery.shop.tasks.ship", "failed", "--yes")
+    microos_task("bulk", "retry", "celery.shop.tasks.add", "failed", "--yes")
+
+    # The chain's result says that it has failed, until its step has run.
+    results = "print([app.AsyncResult(id).result for id in ('chain', 'chord')])"
+    eventually(lambda: site.script(results) == "[3, [7]]", "both have finished")
