@@ -45,7 +45,7 @@ from microos.errors import (
     UnauthorizedError,
     UncertainError,
 )
-from microos.task._commands import ACCEPTED, EnqueueTask
+from microos.task._commands import ACCEPTED, NO_ROOM, EnqueueTask
 from microos.task._handle import TIMEOUT
 from microos.task._outboxes import ROWS_MAX, WaitingTask
 from microos.task._record import TaskReference, UnixTime, check_task_name, task_key
@@ -418,7 +418,10 @@ class TaskRelay:
             band = _band_of_row(row)
             age = self._age(task)
             ages_of_rejected.setdefault(band, {})[row] = age
-            if verdict == "full":
+            # The band's next rows would lack room too, unless they belong to other functions of a
+            # Django queue, each of which has its own room for failures.
+            has_own_room = verdict == "failures_full" and bool(task.request.wrapped)
+            if verdict in NO_ROOM and not has_own_room:
                 self._pause(band)
             # A dependency is often just a little further back in the outbox.
             if verdict != "unknown_dependency" or age >= REPORT_INTERVAL:

@@ -38,7 +38,7 @@ def _check_failed_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             problem += f", {each.compensated} of them with compensations"
 
         remedy = f"`microos task bulk delete {name} failed`"
-        if compensations or each.declared_errors:
+        if compensations or each.declared_errors or each.wrapped:
             remedy = "`microos task delete ID`"  # Deleting in bulk would take those too.
         if failed > each.compensated:
             retry = "retry ID" if each.declared_errors else f"bulk retry {name} failed"
@@ -198,7 +198,7 @@ def _check_postponed(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             "the event store rejects the delayed events of "
             f"{format_names(snapshot.tasks.postponed)}",
             "`task.tasks_stalled` in `microos logs --level warning` gives the reason, such as a "
-            "quota in `microos event retention`",
+            "consumer group whose share is full, or a quota in `microos event retention`",
         )
 
 
@@ -272,8 +272,20 @@ def _largest_backlog_limit(tasks: TaskReading) -> float:
 
 
 def _check_room_for_failures(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    # Deleting in bulk would give up the failures of a Django queue's other functions too.
+    queues = {each.name for each in snapshot.tasks.counts if each.wrapped}
+    compensated = {
+        each.name
+        for each in snapshot.tasks.counts
+        if each.compensated and each.compensated >= each.failed - each.declared_errors
+    }
     for name, fraction_used in sorted(snapshot.tasks.failures_used.items()):
         if fraction_used >= QUOTA_WARNING:
+            delete = "delete ID" if name in queues else f"bulk delete {name} failed"
+            advice = f"give them up with `microos task {delete}`"
+            if name not in compensated:  # Those can't be retried.
+                retry = f"`microos task bulk retry {name} failed`"
+                advice = f"fix the cause and run {retry}, or {advice}"
             yield Finding(
                 check="task_quota",
                 level="critical" if fraction_used > QUOTA_CRITICAL else "warning",
@@ -281,8 +293,7 @@ def _check_room_for_failures(snapshot: ClusterSnapshot) -> Iterator[Finding]:
                 subject=name,
                 problem=f"the failed tasks of {name} use {min(fraction_used, 1):.0%} of their "
                 "room, beyond which enqueuing it fails",
-                advice=f"fix the cause and run `microos task bulk retry {name} failed`, or give "
-                f"them up with `microos task bulk delete {name} failed`",
+                advice=advice,
             )
 
 

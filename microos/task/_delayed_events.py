@@ -22,11 +22,11 @@ from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.values.times import Duration, Instant
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.batches import in_batches
-from microos.errors import MicroosError, OverloadedError, RejectedError, UncertainError
+from microos.errors import LimitError, MicroosError, OverloadedError, RejectedError, UncertainError
 from microos.event._record import EventRecord, decode_record
 from microos.event._writer import EventWriter
-from microos.task._commands import NO_ROOM, DelayEvent, SettleDelayedEvents
-from microos.task._record import TaskRecord
+from microos.task._commands import NO_ROOM, DelayEvent, SettleDelayedEvents, TaskVerdicts
+from microos.task._record import TaskRecord, topic_of
 from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore
 from microos.task._submission import due_time, new_id, room_error
@@ -79,8 +79,7 @@ class DelayedEvents:
                 if result.lacks_room:
                     # The state machine stores no event after the first one that doesn't fit.
                     stored += sum(verdict not in NO_ROOM for verdict in result.verdicts)
-                    problem = f"cannot delay an event on {topic!r}"
-                    raise room_error(problem, topic, result.verdicts[-1], result.largest)
+                    raise _room_error(topic, result)
             except MicroosError as error:
                 if not stored:
                     raise
@@ -91,6 +90,19 @@ class DelayedEvents:
                     stored=stored,
                 ) from error
             stored += len(batch)
+
+
+def _room_error(topic: str, result: TaskVerdicts) -> LimitError:
+    problem = f"cannot delay an event on {topic!r}"
+    if result.largest != topic:
+        return room_error(problem, topic, result.verdicts[-1], result.largest)
+    return LimitError(
+        f"{problem}: its delayed events have filled their share of the task quota; if they are "
+        "overdue, `microos doctor` names the consumer group or quota that holds them up, and "
+        "otherwise raise `task.quota` on the voters",
+        reason="quota",
+        largest=topic,
+    )
 
 
 class DelayedEventPublisher:
@@ -129,20 +141,33 @@ class DelayedEventPublisher:
 
     async def _publish_due(self) -> None:
         """Publish one batch of due events, and record which of them were accepted."""
+        # A restore between the two commands would undo the publication and bring the events back.
+        # It also ends this session, so that we can't go on to remove them.
+        ttl = self._kernel.settings.sync.command_ttl
+        session = await self._kernel.log.session(ttl, timeout=TIMEOUT)
         # A leader that is still replaying the log would publish old events again.
         await self._kernel.log.barrier(timeout=TIMEOUT)
         table = self._store.state_machine.tasks
         keys = keys_until(table.delayed_events, self._clock.wall(), limits.EVENT_BATCH_SIZE)
-        due = (_StoredEvent(key, table[key]) for key in keys)
+
+        # Postponing has shuffled the due times of a topic whose events were rejected. So an event
+        # that is due only gives its topic a turn, which goes to the event that was due first.
+        topics = [topic_of(key) for key in keys]
+        queues = {topic: table.delayed_events_of(topic) for topic in topics}
+        oldest = [next(queues[topic]) for topic in topics]
+        due = (_StoredEvent(key, table[key]) for key in oldest)
         batch = next(in_batches(due, lambda event: (event.record.payload,)), [])
         published = await self._publish(batch)
         retry_at = self._clock.wall() + REJECTED_DELAY
-        rejected = sorted({event.key for event in batch} - {event.key for event in published})
+        published_keys = {event.key for event in published}
+        full_topics = {event.record.name for event in batch if event.key not in published_keys}
+        turns = keys[: len(batch)]
+        rejected = [k for k in turns if topic_of(k) in full_topics and k not in published_keys]
         command = SettleDelayedEvents(
             published=tuple((event.key, event.record.serial) for event in published),
             postponed=tuple((key, retry_at) for key in rejected),
         )
-        await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT)
+        await self._kernel.log.execute(TaskStateMachine, command, timeout=TIMEOUT, session=session)
 
     async def _publish(self, events: list[_StoredEvent]) -> list[_StoredEvent]:
         """Publish as many of the events as the store accepts, and return those."""

@@ -12,7 +12,7 @@ and only what exceeds the reserve counts against the quota.
 from __future__ import annotations
 
 from microos._base import limits
-from microos.task._record import DECLARED_ERROR, HANDLED, TaskRecord
+from microos.task._record import CANCELLED_DEPENDENCY, DECLARED_ERROR, HANDLED, TaskRecord
 
 RESERVE_MAX = limits.TASK_QUOTA // 2
 """The reserve is half of the quota up to this size, because it has to fit into a snapshot too."""
@@ -33,7 +33,8 @@ def is_unresolved(task: TaskRecord) -> bool:
     if task.is_failed_compensation:
         return True
     # Of a task with the reason `dropped`, only the outcome is left, so there is nothing to keep.
-    return task.state == "failed" and task.reason not in (DECLARED_ERROR, HANDLED, "dropped")
+    accepted = (DECLARED_ERROR, CANCELLED_DEPENDENCY, HANDLED, "dropped")
+    return task.state == "failed" and task.reason not in accepted
 
 
 def reserve_of(quota: int) -> int:

@@ -48,6 +48,7 @@ from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
 from microos.task._current import running_attempt
 from microos.task._outboxes import OUTBOX_BACKOFF, superseding
 from microos.task._record import (
+    CANCELLED_DEPENDENCY,
     DECLARED_ERROR,
     FINISHED,
     StoredStep,
@@ -512,7 +513,8 @@ def _raise_for(id: str, outcome: TaskOutcome) -> NoReturn:
     if outcome.error:
         message += f": {outcome.error}"
     # The task's own declared error would have been stored, so this one is a dependency's.
-    reason = "dependency" if outcome.reason == DECLARED_ERROR else outcome.reason
+    blames_dependency = outcome.reason in (DECLARED_ERROR, CANCELLED_DEPENDENCY)
+    reason = "dependency" if blames_dependency else outcome.reason
     # A task whose record was dropped no longer knows how many attempts it had.
     may_have_run = outcome.attempts > 0 or outcome.reason == "dropped"
     if may_have_run:

@@ -504,7 +504,8 @@ def _metrics(summary: TaskReading) -> list[MetricFamily]:
             name="microos_tasks",
             kind="gauge",
             help="Background tasks that are stored, by state. One that has ended with an error "
-            "from its `raises` counts as `declared_error` instead of `failed`.",
+            "from its `raises`, or whose dependency was cancelled, counts as `declared_error` "
+            "instead of `failed`.",
             label_names=("task", "state"),
             samples=task_counts,
         ),

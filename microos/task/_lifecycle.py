@@ -11,6 +11,7 @@ from microos.task._commands import Verdict
 from microos.task._dependencies import Dependencies
 from microos.task._entry import CurrentEntry
 from microos.task._record import (
+    CANCELLED_DEPENDENCY,
     DECLARED_ERROR,
     TIME_MAX,
     TaskRecord,
@@ -20,7 +21,7 @@ from microos.task._record import (
     is_scheduled_run,
 )
 from microos.task._sagas import Sagas
-from microos.task._table import TaskTable, keys_until
+from microos.task._table import CANCELLED_FATE, TaskTable, keys_until
 
 RELEASES_MAX = 1024
 """The number of tasks that one command may release or expire, so that it can't block the loop."""
@@ -33,6 +34,7 @@ REQUEUE_WAIT = 5.0
 """Seconds that a task waits if it can't be queued yet (see `Lifecycle.requeue`)."""
 
 _DECLARED_FATE = "has ended with a declared error"
+_INDIRECTLY_CANCELLED_FATE = f"has waited for a task that {CANCELLED_FATE}"
 
 
 class Lifecycle:
@@ -68,7 +70,7 @@ class Lifecycle:
                 continue
             # Even a dependency that has failed counts as unmet, so that a retry waits for it.
             unmet.append(dependency_key)
-            if state in (None, "failed", "cancelled", DECLARED_ERROR):
+            if state in (None, "failed", "cancelled", DECLARED_ERROR, CANCELLED_DEPENDENCY):
                 problem = _dependency_problem(dependency_key, state)
         task.after = tuple(unmet)
 
@@ -88,8 +90,14 @@ class Lifecycle:
         return None if task is None else _state_for_dependents(task)
 
     def _fail_dependent(self, key: str, task: TaskRecord, problem: str) -> None:
-        # Every declined card would otherwise cause an alert for the receipt that wasn't sent.
-        reason = DECLARED_ERROR if problem.endswith(_DECLARED_FATE) else "dependency"
+        # Every declined card would otherwise cause an alert for the receipt that wasn't sent, and
+        # every cancelled reminder would leave a failure behind for its escalation.
+        if problem.endswith(_DECLARED_FATE):
+            reason = DECLARED_ERROR
+        elif problem.endswith(CANCELLED_FATE) and self._tasks.state.keeps_failures:
+            reason = CANCELLED_DEPENDENCY
+        else:
+            reason = "dependency"
         self.finish(key, task, "failed", problem, reason)
 
     def schedule(self, key: str, task: TaskRecord) -> None:
@@ -141,6 +149,12 @@ class Lifecycle:
         else:
             task.state = "queued"
 
+    def prevent_overlap(self, key: str, task: TaskRecord) -> None:
+        """Make a schedule's run that somebody has just queued wait, if another one is under way."""
+        if task.state == "queued" and self._would_overlap(key, task):
+            self.requeue(key, task)
+            self._tasks.put(key, task)
+
     def add_to_history(self, task: TaskRecord, outcome: str, error: str) -> None:
         attempt = (
             task.attempts,
@@ -191,7 +205,7 @@ class Lifecycle:
 
 
 def _state_for_dependents(task: TaskRecord) -> str:
-    return DECLARED_ERROR if task.has_declared_error else task.state
+    return task.reason if task.reason in (DECLARED_ERROR, CANCELLED_DEPENDENCY) else task.state
 
 
 def _dependency_problem(key: str, state: str | None) -> str:
@@ -200,7 +214,9 @@ def _dependency_problem(key: str, state: str | None) -> str:
     elif state == "failed":
         fate = "has failed"
     elif state == "cancelled":
-        fate = "was cancelled"
+        fate = CANCELLED_FATE
+    elif state == CANCELLED_DEPENDENCY:
+        fate = _INDIRECTLY_CANCELLED_FATE
     else:
         fate = "no longer exists"
     return f"its dependency {id_of(key)!r} {fate}"

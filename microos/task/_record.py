@@ -27,6 +27,9 @@ DECLARED_ERROR = "declared_error"
 HANDLED = "handled"
 """The `TaskRecord.reason` of a task whose exception a framework has dealt with, as Celery does."""
 
+CANCELLED_DEPENDENCY = "cancelled_dependency"
+"""The `TaskRecord.reason` of a task that a cancelled or expired one has kept from running."""
+
 TIME_MAX = 1 << 37
 """The latest Unix time that can be stored, which is in the year 6325."""
 
@@ -72,6 +75,11 @@ def receipt_key(name: str, receipt: str) -> str:
 
 def is_event_key(key: str) -> bool:
     return key.startswith("\0")
+
+
+def topic_of(key: str) -> str:
+    """Return the topic in a delayed event's key."""
+    return key.split("\0")[1]
 
 
 def id_of(key: str) -> str:

@@ -240,7 +240,10 @@ class TaskRequests:
             retried_origin=task.origin,
             wrapped=task.wrapped,
         )
-        return self._lifecycle.admit(key, fresh)
+        verdict = self._lifecycle.admit(key, fresh)
+        if verdict == "done":
+            self._lifecycle.prevent_overlap(key, fresh)
+        return verdict
 
     def reschedule(self, request: RescheduleTask) -> Verdict:
         key = task_key(request.name, request.id)
@@ -254,6 +257,7 @@ class TaskRequests:
             self._tasks.put(key, task)
         elif task.due is None:
             self._tasks.queue(key, task, self._entry.wall_time)
+            self._lifecycle.prevent_overlap(key, task)
         else:
             self._lifecycle.schedule(key, task)
         return "done"

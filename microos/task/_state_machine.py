@@ -162,8 +162,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Apply one command, and then assign whatever tasks it has made runnable."""
         # This comes first, because the very first command after a long downtime would otherwise
         # remove every failure.
-        is_new = not isinstance(command, SettleDelayedEvents) and command.keeps_failures
-        if is_new and not self.tasks.state.keeps_failures:
+        is_format_7 = not isinstance(command, SettleDelayedEvents) and command.keeps_failures
+        if is_format_7 and not self.tasks.state.keeps_failures:
             self.tasks.start_keeping_failures(self._entry.serial)
         self._begin(stamp)
 

@@ -78,17 +78,30 @@ def expiry_time(clock: Clock, expires: Duration | Instant | None) -> float | Non
     return float(time)
 
 
-def room_error(problem: str, name: str, verdict: Verdict, largest: str) -> LimitError:
+def room_error(
+    problem: str, name: str, verdict: Verdict, largest: str, wrapped: str = ""
+) -> LimitError:
     """Return the error for a function's or a topic's request that has got a verdict in `NO_ROOM`.
 
     Args:
         largest: The `TaskVerdicts.largest` that came with the verdict.
+        wrapped: The request's `EnqueueTask.wrapped`.
     """
+    if verdict == "failures_full" and wrapped:
+        # Deleting in bulk would give up the failures of the queue's other functions too.
+        return LimitError(
+            f"{problem}: the failed tasks of {wrapped} have filled their room; fix the cause and "
+            f"run `microos task bulk retry {name} failed`, which retries those of the whole queue, "
+            "or give them up one by one with `microos task delete ID`",
+            reason="quota",
+            largest=name,
+        )
     if verdict == "failures_full":
         return LimitError(
-            f"{problem}: the failed tasks of {name} have filled their room; fix the cause and run "
-            f"`microos task bulk retry {name} failed`, or give them up with "
-            f"`microos task bulk delete {name} failed` (both include any with a declared error)",
+            f"{problem}: the failed tasks of {name} have filled their room; give them up with "
+            f"`microos task bulk delete {name} failed` or, unless their compensations have run, "
+            f"fix the cause and run `microos task bulk retry {name} failed` (both include any with "
+            "a declared error)",
             reason="quota",
             largest=name,
         )
@@ -109,7 +122,8 @@ def quota_error(problem: str, largest: str) -> LimitError:
     return LimitError(
         f"{problem}: too little of the task quota is left, and the largest backlog is that of "
         f"{largest}; add workers for it, give up its waiting or failed tasks with "
-        f"`microos task bulk delete {largest} STATE`, or raise `task.quota` on the voters",
+        f"`microos task bulk delete {largest} STATE`, or raise `task.quota` on the voters (if it "
+        "is a topic, `microos doctor` says whether something holds up its delayed events)",
         reason="quota",
         largest=largest,
     )

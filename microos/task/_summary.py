@@ -41,6 +41,8 @@ class TaskCounts(msgspec.Struct):
     """How many of the other failed tasks have compensations, and so can't be retried."""
     declared_errors: int = 0
     """How many of the failed tasks are ordinary outcomes. `compensated` doesn't include them."""
+    wrapped: int = 0
+    """How many of the kept failures name one of many functions (`EnqueueTask.wrapped`)."""
 
 
 class TasksChangedInBulk(msgspec.Struct):

@@ -31,6 +31,8 @@ from microos.task._commands import TaskLimits
 from microos.task._failures import Failures, is_unresolved
 from microos.task._finished_ids import FinishedIds, FinishedIdsState
 from microos.task._record import (
+    CANCELLED_DEPENDENCY,
+    DECLARED_ERROR,
     FINISHED,
     HANDLED,
     WAITING,
@@ -95,6 +97,9 @@ BRIEF_ERROR_LENGTH = 80
 
 DETAILS_DROPPED = "only its outcome was kept, because of `task.quota` or `task.result_ttl`"
 
+CANCELLED_FATE = "was cancelled"
+"""How the error of a task ends whose dependency was cancelled or has expired."""
+
 Index: TypeAlias = Any
 """A `SortedList` of entries."""
 
@@ -102,7 +107,9 @@ RunStage = Literal["active", "waiting", "failed"]
 """A schedule's run is queued or running, is waiting for a retry, or is a kept failure."""
 
 _RAISED_IN_CELERY = re.compile(
-    "TaskFailed: (?!WorkerLostError|TimeLimitExceeded|MaxRetriesExceededError)"
+    "TaskFailed: (?!WorkerLostError|TimeLimitExceeded|MaxRetriesExceededError"
+    "|ContentDisallowed|DecodeError"  # It has never run.
+    "|Reject:|LimitError|OperationalError)"  # It may have failed to send its retry or next step.
 )
 """Matches the error of a Celery task that has raised. Format 6 lacks `HANDLED`."""
 
@@ -202,6 +209,8 @@ class TaskTable:
         """The scheduled and retrying tasks, by the time at which they are due."""
         self.delayed_events: Index = SortedList()
         """The delayed events, by the time at which they are due."""
+        self._events_by_topic: Index = SortedList()
+        """The same by topic, and then by the time at which they were first due."""
         self.expiring: Index = SortedList()
         """The waiting tasks that have an expiry time, by that time."""
         self.compensating: Index = SortedList()
@@ -276,6 +285,14 @@ class TaskTable:
                 position = queue.bisect_left(bytes([rank + 1]))
         return oldest
 
+    def delayed_events_of(self, topic: str) -> Iterator[str]:
+        """Yield the keys of a topic's delayed events, in the order in which they were first due."""
+        prefix = _prefix(topic)
+        for entry in self._events_by_topic.irange(prefix):
+            if not entry.startswith(prefix):
+                return
+            yield key_of(entry.removeprefix(prefix))
+
     def runs(self, name: str, stage: RunStage) -> list[str]:
         """Return the keys of a schedule's runs, oldest first."""
         runs = self._runs.get((name, stage), {})
@@ -339,6 +356,9 @@ class TaskTable:
         for key, task in failures.items():
             if service_of(task.name) == "celery" and _RAISED_IN_CELERY.match(task.error):
                 task.reason = HANDLED
+                self.state.records[key] = encode_task(task)
+            elif task.reason == "dependency" and task.error.endswith(CANCELLED_FATE):
+                task.reason = CANCELLED_DEPENDENCY
                 self.state.records[key] = encode_task(task)
             self._index(key, task, self.state.records[key])
 
@@ -607,10 +627,12 @@ class TaskTable:
             add_to(self.counts, (task.name, "failed_compensations"), count)
             if task.state == "cancelled":
                 add_to(self.counts, (task.name, "cancelled_compensations"), count)
-        elif task.has_declared_error:
+        elif task.reason in (DECLARED_ERROR, CANCELLED_DEPENDENCY):  # Neither needs an alert.
             add_to(self.counts, (task.name, "declared_errors"), count)
         elif task.compensations and task.state == "failed":
             add_to(self.counts, (task.name, "compensated"), count)
+        if is_kept and task.wrapped:
+            add_to(self.counts, (task.name, "wrapped"), count)
         if task.is_overdue:
             add_to(self.counts, (task.name, "overdue"), count)
         if task.was_handed_back and task.state not in FINISHED:
@@ -637,6 +659,8 @@ class TaskTable:
         elif task.state in ("scheduled", "retrying"):
             index = self.delayed_events if is_event_key(key) else self.delayed_tasks
             yield index, _entry(key, task, task.due or 0.0)
+            if is_event_key(key):
+                yield self._events_by_topic, _prefix(task.name) + _entry(key, task, task.enqueued)
         if task.compensates is not None and task.state not in (*FINISHED, "blocked"):
             yield self.compensating, _entry(key, task, task.enqueued)
         if task.expires is not None and task.state in WAITING:
@@ -669,6 +693,10 @@ def _cost(key: str, task: TaskRecord, data: bytes) -> int:
 
 def _entry(key: str, task: TaskRecord, time: float, rank: int = 0) -> bytes:
     return _sort_key.pack(rank, int(time * 1e6), task.serial) + key.encode()
+
+
+def _prefix(topic: str) -> bytes:
+    return topic.encode() + b"\0"
 
 
 def key_of(entry: bytes) -> str:

@@ -651,7 +651,7 @@ async def change_all(
 
 
 def _take_options(
-    contract: TypedContract, count: int, keywords: dict[str, Any]
+    contract: TypedContract, count: int, keywords: dict[str, Any], *, in_transaction: bool = False
 ) -> tuple[dict[str, Any], tuple[str, ...]]:
     """Like `take_options`, but raise `TypeError` for a keyword that could mean either.
 
@@ -663,11 +663,15 @@ def _take_options(
         for parameter in contract.parameters:
             name = parameter.name
             if name in OPTION_NAMES and name in keywords and not parameter.required:
+                remedy = "rename the parameter or, unless it is keyword-only, pass it by position"
+                if not in_transaction:  # `with_options` would enqueue the task outside of it.
+                    remedy = (
+                        f"write `tasks.with_options({name}=...).enqueue(...)` for the option or "
+                        f"`tasks.with_options().enqueue(..., {name}=...)` for the argument"
+                    )
                 raise TypeError(
                     f"cannot enqueue {contract.name}: {name!r} is both an option and an optional "
-                    f"parameter; write `tasks.with_options({name}=...).enqueue(...)` for the "
-                    f"option or `tasks.with_options().enqueue(..., {name}=...)` for the argument, "
-                    "or pass the argument by position"
+                    f"parameter; {remedy}"
                 )
     return taken
 
@@ -729,7 +733,9 @@ def build_request(
 ) -> EnqueueTask:
     """Return the request for the arguments of `Outbox.enqueue`."""
     contract = _contract_of(task)
-    options, assumed_options = _take_options(contract, len(arguments), keywords)
+    options, assumed_options = _take_options(
+        contract, len(arguments), keywords, in_transaction=True
+    )
     # There is no commit to wait for, but the option mustn't reach the function as an argument.
     if (timeout := options.pop("timeout", None)) is not None:
         require_seconds("timeout", timeout)
@@ -831,14 +837,14 @@ def enqueue_error(request: EnqueueTask, verdict: Verdict, result: TaskVerdicts) 
         case _:  # Only `NO_ROOM` remains.
             if request.wrapped:
                 problem = f"cannot enqueue {request.wrapped}"
-            return room_error(problem, request.name, verdict, result.largest)
+            return room_error(problem, request.name, verdict, result.largest, request.wrapped)
 
 
 def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> None:
     """Raise the errors that `Tasks.enqueue` would raise for a task's arguments, without a node."""
     contract = _contract_of(task)
     rest = dict(keywords)
-    _, assumed_options = _take_options(contract, len(arguments), rest)
+    _, assumed_options = _take_options(contract, len(arguments), rest, in_transaction=True)
     _check_arguments(contract, _encode_arguments(contract, arguments, rest, assumed_options))
 
 

@@ -18,15 +18,18 @@ from microos.task._commands import (
     AdvanceSchedule,
     ChangeTask,
     DelayEvent,
+    EnqueueTask,
     ExpireTasks,
     FunctionSpec,
     ScheduledRun,
     ScheduleSpec,
     TaskLimits,
+    TaskVerdicts,
 )
 from microos.task._record import CompensatedTask, id_of
 from microos.task._schedules import WAITING_RUNS_MAX
 from microos.task._table import FAILED_RUNS_MAX, ID_MEMORY_MIN
+from microos.task._tasks import check_call, enqueue_error
 from tests.support.simulator.decorator import seeded_cluster
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.unit.task.driver import NAME, TTL, Driver
@@ -187,8 +190,9 @@ def test_the_first_new_command_keeps_the_failures_of_format_6() -> None:
         fail(driver, str(number), size=1000)
     driver.enqueue("raised", name=celery)
     driver.enqueue("lost", name=celery)
+    driver.enqueue("unsent", name=celery)
     tasks = driver.state_machine.tasks
-    for id, error in ("raised", "KeyError"), ("lost", "WorkerLostError"):
+    for id, error in ("raised", "KeyError"), ("lost", "WorkerLostError"), ("unsent", "Reject"):
         driver.finish(id, "rejected", name=celery, error=f"TaskFailed: {error}: no")
     before = ids_in(driver, "failed")
     assert "0" not in before
@@ -199,6 +203,39 @@ def test_the_first_new_command_keeps_the_failures_of_format_6() -> None:
     assert ids_in(driver, "failed") == [id for id in before if id != "raised"]
     assert tasks.state.keeps_failures
     assert driver.enqueue("other", name=OTHER, size=QUOTA // 4) == "done"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps_failures", [False, True])
+@pytest.mark.parametrize("fate", ["cancel", "expire"])
+def test_the_dependents_of_a_cancelled_task_are_finished(fate: str, keeps_failures: bool) -> None:
+    driver = with_worker(keeps_failures=keeps_failures)
+    driver.enqueue("reminder", due=50.0, expires=60.0)
+    driver.enqueue("second", "reminder")
+    driver.enqueue("third", "second")
+
+    if fate == "cancel":
+        driver.apply(ChangeTask("reminder", NAME, "cancel"))
+    driver.advance(70.0)
+    driver.enqueue("late", "third")
+
+    assert ids_in(driver, "failed") == ["second", "third", "late"]
+    if not keeps_failures:  # Old entries must replay to the same state.
+        assert {driver[id].reason for id in ids_in(driver, "failed")} == {"dependency"}
+        return
+    assert driver.state_machine.tasks.counts[NAME, "declared_errors"] == 3  # No alert.
+    driver.advance(2 * TTL)
+    assert ids_in(driver, "failed") == []
+
+
+@pytest.mark.slow
+def test_no_error_advises_what_would_lose_other_work() -> None:
+    request = EnqueueTask("t", "django.site.default", b"", wrapped="app.send")
+    assert "bulk delete" not in str(enqueue_error(request, "failures_full", TaskVerdicts()))
+
+    with pytest.raises(TypeError, match="'delay' is both") as caught:
+        check_call(remind, (7,), {"delay": 60})
+    assert "with_options" not in str(caught.value)  # It would leave the transaction.
 
 
 # Schedules.
@@ -246,6 +283,22 @@ def test_a_waiting_retry_neither_skips_a_tick_nor_overlaps_its_run(keeps_failure
 
     assert driver.running() == [first]
     assert tick(driver) == "overlapped"
+
+
+@pytest.mark.slow
+def test_a_schedules_failures_are_retried_one_at_a_time() -> None:
+    driver = with_worker()
+    runs = []
+    for _ in range(FAILED_RUNS_MAX):
+        runs.append(tick(driver))
+        driver.finish(runs[-1], "failed")
+
+    driver.apply(*[ChangeTask(id, NAME, "retry") for id in runs])
+
+    for id in runs:
+        assert driver.running() == [id]
+        driver.finish(id)
+        driver.advance(5.0)
 
 
 def test_a_schedules_retries_dont_pile_up() -> None:

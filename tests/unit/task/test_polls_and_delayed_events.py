@@ -133,3 +133,48 @@ def test_delayed_events_that_exceed_their_topics_quota_are_published_gradually()
         assert len(node.tasks._store.state_machine.tasks) == 0
 
     run_cluster(scenario, 1)
+
+
+@pytest.mark.slow
+def test_delayed_events_keep_their_order_while_their_topic_is_full() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.events.retention(quotas={"reminder": 500})
+        topic = node.events.topic("reminder", bytes)
+        for number in reversed(range(10)):
+            await topic.publish(bytes([number]) * 1000, key="ann", delay=2.0 + number)
+        await node.events.topic("other").publish(0, delay=5.0)
+        await cluster.sleep(13.5)
+        assert [event.topic for event in await node.events.search()] == ["other"]
+
+        await node.events.retention(quotas={"reminder": 100_000})
+        await cluster.sleep(10.0)
+
+        async with topic.subscribe(since=0.0) as events:
+            assert [(await anext(events)).value[0] for _ in range(10)] == list(range(10))
+
+    run_cluster(scenario, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.seeds(3)
+def test_delayed_events_that_come_due_during_a_restore_are_published() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[cluster.leader()]
+        topic = node.events.topic("reminder", int)
+        due = cluster.now + 5.0
+        for number in range(100):
+            await topic.publish(number, delay=due + number * 0.004 - cluster.now)
+        backup = await node.backup()
+        await cluster.sleep(due + 0.1 - cluster.now)
+
+        await node.restore(backup)
+        await cluster.sleep(15.0)
+
+        events = await node.events.search("reminder", limit=1000)
+        assert {event.value for event in events} == set(range(100))
+        assert len(node.tasks._store.state_machine.tasks) == 0
+
+    run_cluster(scenario, 3)
