@@ -376,6 +376,9 @@ EXEMPT = {
         ForgetProvided RecordProvided RecordRejection RefreshLogin Register RemovePeering
         ResolveDeadLetters ResolveFailing RevokeAccess
     """,
+    "only a restore submits it, which replaces the whole state and has a size limit of its own": """
+        BeginUpload DropUpload PauseWrites RestoreBackup UploadPiece
+    """,
 }
 """The commands that have no worst case here, by the reason for that."""
 

@@ -76,6 +76,8 @@ class OneNode:
 
     def serve(self, endpoint: str, handler: Any) -> None: ...
     async def barrier(self, *, timeout: float) -> None: ...
+    async def require_data_dirs(self, what: str, timeout: float) -> float:
+        return timeout
 
     execute = ReplicatedLog.execute
 

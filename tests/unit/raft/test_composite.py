@@ -7,12 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from microos._base import limits
-from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.codec import encode
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos.errors import RemoteProtocolError
 from microos.raft.composite import ApplyResult, CompositeStateMachine, StateMachineRestored
 from microos.raft.entry import (
-    CommandStamp,
     Configuration,
     EntryKind,
     LogCommand,
@@ -28,39 +27,10 @@ from microos.raft.sessions import (
     SessionOpened,
     decode_system_result,
 )
-from microos.raft.state_machine import CommandOutcome, CommandRejected
+from microos.raft.state_machine import CommandRejected
+from tests.unit.raft.notebook import Notebook
 
-_decode: Decoder[list[tuple[int, bytes]]] = Decoder(list[tuple[int, bytes]])
 NODE = NodeId("n1")
-
-
-class Notebook:
-    """A state machine that records every command with its session."""
-
-    name = "notebook"
-    version = 1
-
-    def __init__(self, number: int = 7) -> None:
-        self.number = number
-        self.lines: list[tuple[int, bytes]] = []
-
-    def apply(self, session: SessionId, command: bytes, stamp: CommandStamp) -> CommandOutcome:
-        self.lines.append((session, command))
-        return CommandOutcome(encode(len(self.lines)), (("line", command),))
-
-    def on_sessions_ended(
-        self, sessions: tuple[SessionId, ...], stamp: CommandStamp
-    ) -> tuple[object, ...]:
-        return tuple(("ended", session) for session in sessions)
-
-    def snapshot_parts(self) -> list[bytes]:
-        return [encode(self.lines)]
-
-    def restore(self, data: bytes) -> None:
-        self.lines = _decode(data) if data else []
-
-    def check(self) -> None:
-        """Do nothing; this state machine has no invariants."""
 
 
 class Log:

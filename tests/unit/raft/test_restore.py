@@ -30,7 +30,7 @@ from microos.raft.sessions import (
     decode_system_result,
 )
 from microos.raft.state_machine import CommandRejected
-from tests.unit.raft.test_composite import Notebook
+from tests.unit.raft.notebook import Notebook
 
 RESTORED, KEPT = 7, 8
 UPLOAD = UploadStateMachine.number

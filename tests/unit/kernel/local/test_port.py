@@ -181,6 +181,7 @@ def test_seeds_given_to_open_select_the_lan_preset() -> None:
     open_node: Any = opener((), ["10.0.0.6:7946"], settings, (), None, False)
 
     expected = Settings.lan(rpc={"timeout": 3.0}, seeds=["10.0.0.6:7946"], **SECURE)
+    expected = expected.replace(kv={"require_data_dir": False})  # As in every test run.
     assert open_node.args[0].settings == expected
 
 

@@ -27,7 +27,7 @@ def test_datagram_round_trips(boot: BootId, counter: int, payload: bytes) -> Non
 def test_datagram_header_has_the_documented_offsets() -> None:
     data = wire.pack_datagram(LABEL, BootId(0x0102030405060708), 9, b"payload")
 
-    assert data[:9] == b"MO\x0f\x00\xde\xad\xbe\xef\x00"
+    assert data[:9] == b"MO\x10\x00\xde\xad\xbe\xef\x00"
     assert data[9:17] == bytes(range(1, 9))
     assert data[17:25] == b"\x00" * 7 + b"\x09"
     assert data[25:-4] == b"payload"
@@ -45,7 +45,7 @@ def test_datagram_with_a_flipped_bit_is_rejected(payload: bytes, data: st.DataOb
 
 
 @pytest.mark.prop
-@given(st.binary(max_size=100) | st.binary(max_size=100).map(lambda tail: b"MO\x0f" + tail))
+@given(st.binary(max_size=100) | st.binary(max_size=100).map(lambda tail: b"MO\x10" + tail))
 def test_invalid_datagrams_raise_only_remote_protocol_error(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         wire.unpack_datagram(data, LABEL)
