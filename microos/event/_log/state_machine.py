@@ -812,6 +812,9 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self.closed = deque(closed for closed in self.closed if closed.first not in firsts)
         for closed in removed:
             self.forgotten = max(self.forgotten, closed.last)
+            if self.thinned is not None:  # The entries of format 6 must replay as they did.
+                now = 0.0 if self.clock is None else self.clock.time
+                self._removed.add(dict.fromkeys(closed.topics, closed.last), now)
             if closed.last > self.expired:
                 self._deduct(closed)
             else:
