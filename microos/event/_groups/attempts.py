@@ -15,6 +15,7 @@ Threads: node only.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn, Protocol
 
 import msgspec
@@ -34,6 +35,8 @@ from microos._kernel.execution.batches import BatchJob, BatchRunnerFactory
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._groups.delivery import EventDelivery
+from microos.event._log.kept import is_share_rejection
+from microos.event._log.publisher import handled_topic
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import (
     EventRecord,
@@ -82,6 +85,8 @@ class Attempt(BatchJob):
     error: Exception | None = None
     """What the handler raised, with the message that a caller would receive."""
     has_timed_out = False
+    has_met_full_share = False
+    """Whether the handler failed because a group's share had no room for what it published."""
     is_withdrawn = False
     """Whether the attempt was cancelled before it reached the handler, so that it doesn't count."""
 
@@ -104,6 +109,9 @@ class Attempt(BatchJob):
         # The handlers that ran earlier in the batch mustn't use up this one's time.
         subscriber = runner.subscriber
         self.deadline = runner.now() + subscriber.timeout
+        # The tasks that the handler spawns inherit this, so we empty the topic when it returns.
+        topic = self.record.topic
+        token = handled_topic.set(lambda: topic)
         try:
             if isinstance(subscriber, MessageSubscriber):
                 await subscriber.handler(self._incoming_call(subscriber))
@@ -115,9 +123,14 @@ class Attempt(BatchJob):
         except MicroosError as error:
             # The node's thread keeps this for a while. It gets a bare copy, or it would be the last
             # to let go of the handler's exception, and would run the application's finalizers.
+            self.has_met_full_share = is_share_rejection(error)
             self.error = _bare_copy(error)
         except Exception as error:
             self.error = error
+        finally:
+            topic = ""
+            with suppress(ValueError):  # A coroutine that is discarded ends in another context.
+                handled_topic.reset(token)
 
     def _span_fields(self) -> dict[str, Any]:
         return {
@@ -220,6 +233,9 @@ class AttemptOutcomes(Protocol):
     def handled(self, events: list[StoredEvent]) -> None: ...
 
     def failed(self, stored: StoredEvent, error: MicroosError) -> None: ...
+
+    def blocked(self, stored: StoredEvent, error: MicroosError) -> None:
+        """The handler couldn't publish, because a group's share is full."""
 
     def not_started(self, stored: StoredEvent) -> None:
         """The attempt doesn't count toward the retry limit."""
@@ -389,6 +405,8 @@ class AttemptRunner:
         never_started = attempt.withdraw()
         if never_started or self._leases.stopping.is_reached:
             self._outcomes.not_started(attempt.stored)
+        elif attempt.has_met_full_share and not attempt.has_timed_out:
+            self._outcomes.blocked(attempt.stored, error)
         else:
             self._outcomes.failed(attempt.stored, error)
 

@@ -102,7 +102,7 @@ class ConsumerFitness(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Add a consumer to a group. A new group starts consuming after `position`."""
+    """Add a consumer to a group. A new group, or an added topic, starts after `position`."""
 
     group: _Name
     consumer: int
@@ -131,9 +131,9 @@ class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     records_use: bool = False
     """Whether to record when the group was used, and by which service. False in format 5."""
     end: _Position | None = None
-    """The position of the newest event, after which the topics that this consumer adds begin.
+    """The position of the newest event.
 
-    Entries of format 6 and earlier lack it, and replay without holds or offsets for such topics.
+    Entries of format 6 and earlier lack it, and replay without holds or offsets of added topics.
     """
     uses_broker: bool = False
     """Whether the application's topics are in an `EventBroker`."""
@@ -268,6 +268,8 @@ class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Whether the group's hold had ended before this join."""
     removed_patterns: tuple[str, ...] = ()
     """The patterns that the group had before this join, and that its new ones don't cover."""
+    added_patterns: tuple[str, ...] = ()
+    """The patterns that the group has since this join, and that its old ones didn't cover."""
 
 
 OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters

@@ -18,7 +18,7 @@ The core does no I/O. Its driver (`log_consumer.py`, which delivers through `dis
 three jobs, whose steps may interleave:
 
     read      `next_read`, then `offer` for each event found, then `read_until`
-    deliver   `take`, then `handled`, `failed`, `undecodable` or `not_started` for each item
+    deliver   `take`, then `handled` or one of the outcomes below for each item
     commit    `prepare_commit`, then `committed`, for one commit at a time
 
 An event passes through two parts, each with its own theory of operation. `buffer.py` decides what
@@ -30,6 +30,7 @@ means, and writes and resumes commits. `partition.py` has the records that all t
                          ▲           │
                          └───────────┘ failed        after 1, 2, 4 … 60 s, or as a dead letter
                                        undecodable   after up to 5 min, or as a dead letter
+                                       blocked       after 1, 2, 4 … 60 s
                                        not_started   after 1 s
 
 A partition is handed over in three steps:
@@ -340,6 +341,18 @@ class ConsumerCore:
         delay = REDELIVERY_BACKOFF.delay(event.attempts - 1)
         event.retry_at = ceil(unix_time + delay)
         self._back_off(partition, event, until=now + delay)
+
+    def blocked(self, stored: StoredEvent, reason: str, now: float) -> None:
+        """Redeliver an event whose handler has met a full share, without counting the attempt.
+
+        Nothing is wrong with the event. As dead letters, such events would fill our own share, and
+        one forgotten group's outage would spread to our topics and outlast its cause.
+        """
+        partition, event = self._finish_with_error(stored, reason)
+        event.undecodable_since = 0
+        event.attempts -= 1
+        self._back_off(partition, event, until=now + REDELIVERY_BACKOFF.delay(event.blocked_count))
+        event.blocked_count += 1
 
     def _finish_with_error(
         self, stored: StoredEvent, reason: str

@@ -237,6 +237,19 @@ class Dispatcher:
         owner.reschedule()
         self.dispatch()
 
+    def blocked(self, stored: StoredEvent, error: MicroosError) -> None:
+        owner = self._owner
+        reason = shorten_error(str(error))
+        now = self._clock.now()
+        if stored.position in owner.interventions:
+            # An operator's retry stands until an attempt has counted, and would repeat forever.
+            self._core.failed(stored, reason, now, unix_time=self._clock.wall())
+        else:
+            self._core.blocked(stored, reason, now)
+        owner.record_failure(stored, reason)
+        owner.reschedule()
+        self.dispatch()
+
     def not_started(self, stored: StoredEvent) -> None:
         if self._owner.is_pushing:
             # We couldn't reach the webhook, but other nodes may. It takes failures of several keys

@@ -12,7 +12,6 @@ from microos.event._groups.offsets import (
     SavedOffsets,
     TopicOffsets,
     handled_test,
-    has_passed,
     lowest_offset,
     rewound,
     uncovered,
@@ -21,6 +20,7 @@ from microos.event._groups.offsets import (
 )
 from microos.event._log.chunk import ALL_PARTITIONS, EventFilter
 from microos.event._record import StoredEvent, decode_record
+from microos.event._topic import PLATFORM_PREFIX
 
 ABANDONED_AFTER = 7 * 86_400 * 1_000_000
 """Microseconds of running time without a consumer that end a group's hold. Kafka waits as long."""
@@ -107,7 +107,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     standbys: list[Standby] = []
     loss: GroupLoss = GroupLoss()
     left_at: int = 0
-    """The position of the Raft log entry that last removed a consumer. Later events exceed it."""
+    """The position of the Raft log entry in which a consumer last left. Later events exceed it."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -147,11 +147,12 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
         """Return the group's patterns, and those of the releases that stand by."""
         return (*self.patterns, *(pattern for each in self.standbys for pattern in each.patterns))
 
-    def expect_topics(self, patterns: tuple[str, ...], end: int, now: int) -> bool:
-        """Keep the events after position `end` for a release that has other topics.
+    def expect_topics(self, join: JoinGroup, now: int) -> bool:
+        """Keep the events of the topics that a release adds, until it takes over.
 
         Return whether the group may now need events that it didn't before.
         """
+        patterns = join.patterns
         if not uncovered(patterns, by=self.patterns):
             return False
         for standby in self.standbys:
@@ -159,21 +160,15 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
                 standby.missed_checks = 0
                 return False
 
-        # A topic that was removed long ago begins anew, instead of replaying a day of events.
-        wanted = self.wanted_patterns()
-        offsets = self.offsets()
-        self.saved = [
-            entry
-            for entry in self.saved
-            if now - entry.saved_at < ABANDONED_AFTER
-            or not has_passed(offsets, entry)
-            or uncovered(entry.patterns, by=wanted) != uncovered(entry.patterns, by=self.patterns)
-        ]
+        # An added topic begins where it would in a new group, since its publisher may have been
+        # deployed first. Even with `start="latest"`, a release that replaces all of the old
+        # consumers may publish before it can join, so we begin no later than where those stopped.
+        start = join.position
         if not self.consumers:
-            # The release has replaced all of the old consumers, and may have published before it
-            # could join. So like its other topics, the added ones begin where those have stopped.
-            end = min(end, max(self.left_at, *(each.position for each in offsets)))
-        self.saved = with_added(self.saved, self.patterns, patterns, end, now)
+            start = min(start, max(self.left_at, *(each.position for each in self.offsets())))
+        platform = [each for each in patterns if each.startswith(PLATFORM_PREFIX)]
+        for wanted, after in (platform, max(start, join.platform_after)), (patterns, start):
+            self.saved = with_added(self.saved, self.patterns, wanted, after, now)
         self.standbys = [*self.standbys, Standby(patterns)][-STANDBYS_MAX:]
         return True
 

@@ -63,7 +63,7 @@ from microos._kernel.consensus.sessions.session import NodeSession
 from microos.discovery._eligibility import Standing
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
 from microos.event._groups.attempts import Attempt, EventPusher
-from microos.event._groups.backlog import log_left_behind, log_new_group
+from microos.event._groups.backlog import log_left_behind, log_new_group, log_skipped_start
 from microos.event._groups.commands import (
     Command,
     CommitOffsets,
@@ -278,6 +278,8 @@ class LogConsumer(GroupConsumer):
             spawn(partial(log_new_group, *subject, self._filter, join.position, join.end or 0))
         if joined.removed_patterns:
             spawn(partial(log_left_behind, *subject, group, joined.removed_patterns))
+        if joined.added_patterns:
+            spawn(partial(log_skipped_start, *subject, group, joined.added_patterns))
         if joined.was_abandoned and group.loss.count:
             log_event(
                 self._kernel.runtime.observe,
@@ -308,8 +310,8 @@ class LogConsumer(GroupConsumer):
         is_platform_only = all(each.startswith(PLATFORM_PREFIX) for each in declared.patterns)
         has_default_start = declared.start is None
 
-        # These say where the group starts if it is new. The log may still have events that have
-        # expired, but only for the groups that hold them.
+        # These say where a new group or an added topic starts. The log may still have events that
+        # have expired, but only for the groups that hold them.
         position = bounds.expired
         platform_after = 0
         since = 0.0

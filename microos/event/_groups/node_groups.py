@@ -16,6 +16,7 @@ from functools import partial
 import trio
 
 from microos._base import limits
+from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.metric import Counter
 from microos._base.timing.clock import next_second
@@ -49,6 +50,9 @@ ACCESS_CHECK_INTERVAL = 5.0
 
 ACCESS_CHECK_TIMEOUT = 5.0
 """Seconds allowed for reading the newest events before this node releases its partitions."""
+
+FIRST_CHECK_DELAY = 5.0
+"""Seconds from an election to its `CheckHolds`, in which the consumers of a restart can join."""
 
 
 class ConsumerGroups:
@@ -93,6 +97,7 @@ class ConsumerGroups:
         kernel.telemetry.subscribe(BecameLeader, self._on_elected)
         if not kernel.settings.client:
             kernel.tasks.on_start(self._check_holds)
+        self._was_elected = ResettableEvent()
         self._is_watching = False
         self._is_checking = False
         """Whether this node is committing a `CheckHolds`, and so is the one to log its outcome."""
@@ -130,6 +135,7 @@ class ConsumerGroups:
 
     def _on_elected(self, event: BecameLeader) -> None:
         self.kernel.tasks.spawn(self._remove_orphans)
+        self._was_elected.set()
 
     async def _remove_orphans(self) -> None:
         """Remove the consumers that a backup has brought back without their sessions.
@@ -157,7 +163,12 @@ class ConsumerGroups:
         log = self.kernel.log
         clock = self.kernel.runtime.clock
         while True:
-            await clock.sleep_until(next_second(clock.now() + CHECK_INTERVAL))
+            # A server that recycles its workers may have no leader that lives for a whole interval,
+            # so each one also checks when it begins.
+            with clock.timeout(next_second(clock.now() + CHECK_INTERVAL) - clock.now()):
+                await self._was_elected.wait()
+                await clock.sleep_until(next_second(clock.now() + FIRST_CHECK_DELAY))
+            self._was_elected.clear()
             if log.leads() and self.state_machine.needs_checks():
                 self._is_checking = True
                 with suppress(MicroosError):

@@ -13,6 +13,8 @@ offsets. Here a release goes from `a` to `a` and `b`:
                        │           └ The last old consumer leaves. We save "a is done up to 5".
                        └ The first new one stands by. We save "b is done up to 2".
 
+That is with `start="latest"`. By default, `b` is only done up to its last expired event.
+
 The new consumers then rewind the group to 2, and pass over what a saved entry covers, which leaves
 events 4 and 6. Rolling back is the same change in reverse. It saves the offsets of `b`, so that a
 later release resumes there, with the events that are still retained.
@@ -47,6 +49,8 @@ class TopicOffsets(msgspec.Struct, frozen=True, array_like=True):
     progress: tuple[PartitionProgress, ...]
     saved_at: int
     """In microseconds of running time."""
+    is_start: bool = False
+    """Whether the events precede the subscription, instead of having been handled."""
 
     def covers(self, topic: str) -> bool:
         return matches_any(self.patterns, topic) and not matches_any(self.excluded, topic)
@@ -109,7 +113,7 @@ def with_added(
         return entries
     excluded = tuple(dict.fromkeys(each for each in known if _may_overlap([each], added)))
     progress = tuple([PartitionProgress(number, end) for number in range(PARTITIONS)])
-    return _bounded([*entries, TopicOffsets(added, excluded, progress, now)])
+    return _bounded([*entries, TopicOffsets(added, excluded, progress, now, is_start=True)])
 
 
 def with_former(
@@ -140,6 +144,11 @@ def has_passed(progress: Progress, entry: TopicOffsets) -> bool:
         min([ours.position, *(position for _, position in ours.lagging)]) >= theirs.position
         for ours, theirs in zip(progress, entry.progress, strict=True)
     )
+
+
+def entries_of(entries: Sequence[TopicOffsets], patterns: Sequence[str]) -> list[TopicOffsets]:
+    """Return the entries that may cover a topic of some patterns."""
+    return [each for each in entries if _may_overlap(each.patterns, patterns)]
 
 
 def rewound(

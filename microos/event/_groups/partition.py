@@ -61,6 +61,8 @@ class PendingEvent(msgspec.Struct, eq=False, gc=False):
     """When the backoff after a failure ends, as Unix time for the next owner, or 0."""
     undecodable_since: int = 0
     """The Unix time since which it has waited for code that can decode it, or 0."""
+    blocked_count: int = 0
+    """How many times its handler has met a full share on this consumer."""
 
     # Crashes.
     crashes: int = 0

@@ -165,6 +165,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 return self._join((session, command.consumer), command, stamp, events)
             case LeaveGroup():
                 consumer = (session, command.consumer)
+                group = self.groups[command.group]
+                # One that has crashed, or that a backup has brought back, stopped long before we
+                # remove it, so only an orderly departure counts.
+                if self._clock is not None and group.consumer(consumer) is not None:
+                    group.left_at = pack_position(stamp.epoch, stamp.index)
                 self._remove(command.group, {consumer}, stamp, events)
                 return GroupCommandApplied()
             case CommitOffsets():
@@ -216,18 +221,20 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         # even if the join is rejected below. Another service that clashes never gets ready.
         may_take_over = body.is_push or not group.consumers or group.has_consumer_of(body.service)
         if body.end is not None and may_take_over:
-            self.holds_version += group.expect_topics(body.patterns, body.end, self._now)
+            self.holds_version += group.expect_topics(body, self._now)
         self._check_consumers(group, body)
         self._record_use(group, stamp)
 
         was_abandoned = group.hold == "ended"
         removed_patterns: tuple[str, ...] = ()
+        added_patterns: tuple[str, ...] = ()
         if body.end is not None:
             hold: HoldState = "loose" if body.is_push or body.uses_broker else "firm"
             self.holds_version += is_new or hold != group.hold
             group.hold = hold
             if not body.only_reserves and set(body.patterns) != set(group.patterns):
                 removed_patterns = uncovered(group.patterns, by=body.patterns)
+                added_patterns = uncovered(body.patterns, by=group.patterns)
                 group.change_topics(body.patterns, self._now)
                 self.holds_version += 1
 
@@ -240,6 +247,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             replaced=replaced,
             was_abandoned=was_abandoned,
             removed_patterns=removed_patterns,
+            added_patterns=added_patterns,
         )
 
     @property
@@ -632,8 +640,6 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             (consumer, state) for consumer, state in group.consumers if consumer not in removed
         ]
         self._record_use(group, stamp)
-        if self._clock is not None:
-            group.left_at = pack_position(stamp.epoch, stamp.index)
         self._rebalance(name, events)
 
     def _rebalance(self, name: str, events: list[object]) -> None:

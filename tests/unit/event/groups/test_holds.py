@@ -73,7 +73,8 @@ class Groups:
 
     def join(self, *patterns: str, group: str = "g", consumer: int = 1, **fields: Any) -> Any:
         fields = {"end": 0, "records_use": True, **fields}
-        return self.apply(JoinGroup(group, consumer, 0, patterns=patterns, **fields))
+        position = fields.pop("position", 0)
+        return self.apply(JoinGroup(group, consumer, position, patterns=patterns, **fields))
 
     def leave(self) -> None:
         self.apply(LeaveGroup("g", 1))
@@ -250,7 +251,7 @@ def test_a_release_that_stands_by_holds_its_topics_until_it_is_rolled_back() -> 
 
     for _ in range(2 * STANDBY_CHECKS):
         with pytest.raises(ConflictError):
-            groups.join("a", "b", consumer=2, end=5)
+            groups.join("a", "b", consumer=2, position=5, end=5)
         groups.wait(days=0.01)
     groups.commit(10)
     assert groups.claimed(event(4, "b"), event(6, "b"), event(7, "a")) == [6]
@@ -295,7 +296,7 @@ def test_no_sequence_of_releases_skips_or_repeats_an_event(seed: int) -> None:
         if set(release) == set(current):
             continue
         with pytest.raises(ConflictError):
-            groups.join(*release, consumer=2, end=len(log))
+            groups.join(*release, consumer=2, position=len(log), end=len(log))
         declared += release
         for _ in range(10):
             log.append(event(len(log) + 1, random.choice(topics)))
@@ -313,7 +314,7 @@ def test_no_sequence_of_releases_skips_or_repeats_an_event(seed: int) -> None:
 
         if random.random() < 0.7:
             groups.leave()
-            groups.join(*release, end=len(log))
+            groups.join(*release, position=len(log), end=len(log))
             current = release
         ours = [each for each in log if matches_any(current, topic_of(each))]
         assert groups.claimed(*ours) == [each.position for each in ours if each.position in owed]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import Literal
 
 import pytest
 
@@ -14,20 +15,19 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
 
-DAY = 86_400.0
-
 
 class Mailer:
     """Deploys releases of one handler to clients, and publishes from the member."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, start: Literal["latest"] | None = None) -> None:
         self.cluster = cluster
+        self._start = start
         self.handled: list[str] = []
 
     async def start(self, machine: int, *topics: str, attempts: int = 20) -> None:
         service = Service("mailer")
 
-        @service.on(*topics, group="mail", durable=True, attempts=attempts)
+        @service.on(*topics, group="mail", durable=True, attempts=attempts, start=self._start)
         async def send(value: str) -> None:
             if value == "poison":
                 raise ValueError(value)
@@ -62,7 +62,7 @@ class Mailer:
         pytest.param(("**",), marks=pytest.mark.slow),
     ],
 )
-def test_an_added_topic_begins_when_the_first_new_consumer_is_ready(
+def test_an_added_topic_begins_with_its_oldest_retained_event(
     topics: tuple[str, ...],
 ) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -77,7 +77,9 @@ def test_an_added_topic_begins_when_the_first_new_consumer_is_ready(
         await mailer.replace(2, *topics)
         await mailer.publish("after", "o.b", "o.a")
 
-        await mailer.expect("o.a before", "o.a during", "o.b during", "o.a after", "o.b after")
+        labels = "before", "during", "after"
+        await mailer.expect(*(f"o.{topic} {label}" for topic in "ab" for label in labels))
+        assert not cluster.logged("event.backlog_skipped") + cluster.logged("event.events_expired")
 
     run_cluster(scenario, 3, first=1, seeds=1, settings=SETTINGS)
 
@@ -132,10 +134,10 @@ def test_the_events_that_wait_for_a_release_are_reported(monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_an_added_topic_includes_what_was_published_since_the_old_release_stopped() -> None:
+def test_with_start_latest_an_added_topic_begins_when_the_old_release_stopped() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        mailer = Mailer(cluster)
+        mailer = Mailer(cluster, "latest")
         await mailer.start(1, "a")
         await mailer.publish("before", "b")
         await cluster.stop(1)
@@ -144,29 +146,32 @@ def test_an_added_topic_includes_what_was_published_since_the_old_release_stoppe
         await mailer.start(1, "a", "b")
 
         await mailer.expect("b between")
+        (line,) = cluster.logged("event.backlog_skipped")
+        assert (line.fields["topics"], line.fields["count"]) == ("b", 1)
 
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
 
 @pytest.mark.slow
-def test_a_topic_that_was_removed_long_ago_begins_anew() -> None:
+@pytest.mark.parametrize("first", [("a",), ("a", "b")], ids=["added", "re-added"])
+def test_the_expired_events_of_an_added_topic_are_reported(first: tuple[str, ...]) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
+        await cluster[0].events.retention(seconds=24)
         mailer = Mailer(cluster)
-        await mailer.start(1, "a", "b")
+        await mailer.start(1, *first)
         await mailer.replace(1, "a")
-        await cluster.stop(1)
-        cluster.pause(0, 8 * DAY)
-        await cluster.sleep(8 * DAY + 5.0)
-        await mailer.start(1, "a")
-        await mailer.publish("before", "b")
+        await mailer.publish("expired", "b")
+        await cluster.sleep(30.0)
+        await mailer.publish("retained", "b")
 
         await mailer.replace(1, "a", "b")
-        await mailer.publish("after", "b")
 
-        await mailer.expect("b after")
+        await mailer.expect("b retained")
+        (line,) = cluster.logged("event.events_expired")
+        assert line.fields["topics"] == "b"
 
-    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS, within=9 * DAY)
+    run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
 
 @pytest.mark.slow
@@ -196,7 +201,7 @@ def test_removing_a_topic_reports_its_backlog_and_keeps_its_dead_letters() -> No
 
 
 @pytest.mark.slow
-def test_a_topic_that_a_webhook_adds_begins_with_its_registration() -> None:
+def test_a_topic_that_a_webhook_adds_begins_with_its_oldest_retained_event() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
         mailer = Mailer(cluster)
@@ -211,6 +216,6 @@ def test_a_topic_that_a_webhook_adds_begins_with_its_registration() -> None:
         await new.start()
 
         await wait_received(cluster, new, "a starting")
-        assert received(new) == ["b starting", "a starting"]
+        assert received(new) == ["b before", "b starting", "a starting"]
 
     run_cluster(scenario, 3, seeds=1)

@@ -1,0 +1,100 @@
+"""A full share stops new work, but neither the handlers that empty it nor, for good, any other."""
+
+from __future__ import annotations
+
+import pytest
+
+import microos
+from microos import LimitError, Service
+from tests.support.simulator.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+
+def relay(group: str, pattern: str, target: str, done: list[str]) -> Service:
+    """Return a service that publishes to `target` for each event on another topic."""
+    service = Service(group)
+
+    @service.on(pattern, group=group, durable=True, attempts=1)
+    async def step(value: str, topic: str) -> None:
+        if value != "follow-up":
+            await microos.current_node().events.topic(target, str).publish("follow-up")
+            done.append(group)
+
+    return service
+
+
+async def redeploy(cluster: Cluster, *services: Service) -> None:
+    await cluster.stop(0)
+    cluster.deploy(0, *services)
+    await cluster.open(0)
+    await cluster.ready()
+
+
+async def fill_shares(cluster: Cluster, topic: str) -> None:
+    """Stop all consumers, and let a backlog of 12 events expire."""
+    await cluster.ready()
+    await cluster[0].wait_ready()
+    await cluster[0].events.retention(seconds=24, size=400_000)
+    await redeploy(cluster)
+    for _ in range(12):
+        await cluster[0].events.topic(topic, str).publish("x" * 10_000)
+    await cluster.sleep(30.0)
+    with pytest.raises(LimitError):
+        await cluster[0].events.topic(topic, str).publish("new")
+
+
+def test_handlers_publish_past_the_shares_that_stop_their_own_topic() -> None:
+    done: list[str] = []
+    services = [relay(name, "order.*", f"order.{name}", done) for name in ("billed", "packed")]
+
+    async def scenario(cluster: Cluster) -> None:
+        done.clear()
+        await fill_shares(cluster, "order.placed")
+
+        await redeploy(cluster, *services)
+
+        await cluster.wait_until(lambda: len(done) == 24, 10.0)
+        await cluster.sleep(3.0)
+        await cluster[0].events.topic("order.placed", str).publish("new")
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: services)
+
+
+def test_another_groups_full_share_uses_up_no_attempts() -> None:
+    done: list[str] = []
+    billing = relay("billing", "payment", "paid", done)
+
+    async def scenario(cluster: Cluster) -> None:
+        done.clear()
+        await fill_shares(cluster, "paid")
+        await redeploy(cluster, billing)
+        events = cluster[0].events
+
+        await events.topic("payment", str).publish("first")
+        await cluster.sleep(10.0)
+        (failing,) = await events.failing("billing")
+        assert "delete-group forgotten" in failing.error
+        assert not done
+
+        await events.delete_group("forgotten")
+        await cluster.wait_until(lambda: done == ["billing"], 60.0)
+        assert await events.dead_letters("billing") == []
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: [relay("forgotten", "paid", "z", [])])
+
+
+def test_a_hold_ends_although_no_leader_lives_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos.event._groups.state_machine.ABANDONED_AFTER", 20_000_000)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].wait_ready()
+        for _ in range(4):
+            await redeploy(cluster)
+            await cluster.sleep(9.0)
+
+        (group,) = await cluster[0].events.groups()
+        assert not group.is_holding
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: [relay("forgotten", "paid", "z", [])])
