@@ -216,7 +216,7 @@ async def tail(
     *,
     since: UnixTime | None = None,
     key: Annotated[str, HIDDEN] = "",
-    after: Annotated[Position | None, HIDDEN] = None,
+    after: Annotated[Position | None, CliSyntax(metavar="POSITION")] = None,
     caller: AdminCaller,
 ) -> AsyncIterator[microos.event.Event[Any]]:
     """Print events as they are published.
@@ -226,6 +226,7 @@ async def tail(
     Args:
         since: First replay the events published since this time, such as 10m (ago) or
             2026-12-31T18:00.
+        after: Go on after this position: an event's, or the one in an error about expired events.
 
     Examples:
         microos event tail 'order.*'
@@ -253,7 +254,7 @@ async def search(
     origin: Annotated[str, CliSyntax(metavar="NAME")] = "",
     since: UnixTime = 0.0,
     until: UnixTime = 0.0,
-    after: Annotated[Position | None, HIDDEN] = None,
+    after: Annotated[Position | None, CliSyntax(metavar="POSITION")] = None,
     # Allow one extra event, which the CLI requests to detect whether its output is truncated.
     limit: Annotated[int, Meta(ge=1, le=limits.EVENT_BATCH_SIZE + 1)] = 10,
     reverse: bool = False,
@@ -266,6 +267,7 @@ async def search(
         origin: Show only events published by this service or node.
         since: Show only events since this time, such as 10m (ago) or 2026-12-31T18:00.
         until: Show only events before this time.
+        after: Go on after this position: an event's, or the one in an error about expired events.
         limit: The maximum number of events to print.
         reverse: Print the newest events first.
 

@@ -199,6 +199,8 @@ class ResolveDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """In ascending order."""
     state: DeadLetterState
     by: EventOperator
+    epoch: int | None = None
+    """The epoch of the claim that this ends, if any. Format 6 and earlier lack it."""
 
 
 class DiscardDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=7):
@@ -251,6 +253,8 @@ class RecordLoss(msgspec.Struct, frozen=True, array_like=True, tag=12):
     """Those that the group's commits list as pending."""
     dead_letters: dict[_Text, tuple[_Position, ...]] = {}
     """Those that are its dead letters, in ascending order, by the topic of the original event."""
+    epoch: int | None = None
+    """The epoch in which the leader has read the events."""
 
 
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -270,6 +274,8 @@ class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The patterns that the group had before this join, and that its new ones don't cover."""
     added_patterns: tuple[str, ...] = ()
     """The patterns that the group has since this join, and that its old ones didn't cover."""
+    epoch: int = 0
+    """The epoch in which a `ResolveDeadLetters` was applied."""
 
 
 OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters

@@ -242,6 +242,8 @@ class ConsumerGroups:
         Raises:
             MicroosError: If a loss may not have been recorded. The events must then stay.
         """
+        member = self.kernel.log.member_group
+        epoch = None if member is None else member.state_machines.epoch
         by_topic: dict[str, list[StoredEvent]] = {}
         for stored in dropped:
             by_topic.setdefault(decode_record(stored.record).topic, []).append(stored)
@@ -268,6 +270,7 @@ class ConsumerGroups:
                 time=self.kernel.runtime.clock.wall(),
                 pending=tuple(sorted(lost.intersection(pending))),
                 dead_letters=letters,
+                epoch=epoch,
             )
             is_repeated = command.bounds == group.loss.bounds
             await self.kernel.log.execute(GroupStateMachine, command, timeout=TIMEOUT)

@@ -487,13 +487,19 @@ class EventFailures:
         if group not in self._state_machine.groups:
             await self._kernel.log.barrier(timeout=retry.timeout)
         is_tracked = group in self._state_machine.groups
+        epoch: int | None = None  # The later steps must not apply to a restored state.
 
         async def mark(state: DeadLetterState, positions: Sequence[int]) -> Sequence[int]:
             """Move dead letters to a state, and return those for which that took effect."""
+            nonlocal epoch
             if not is_tracked or not positions:
                 return positions
-            command = ResolveDeadLetters(group, retry.topic, tuple(positions), state, retry.by)
-            return (await self._execute(command, retry.timeout)).accepted
+            command = ResolveDeadLetters(
+                group, retry.topic, tuple(positions), state, retry.by, epoch
+            )
+            applied = await self._execute(command, retry.timeout)
+            epoch = applied.epoch
+            return applied.accepted
 
         # Claim the dead letters first, so that nobody can skip one that is being republished.
         earlier_progress = retry.change.progress

@@ -157,6 +157,11 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             # The backup doesn't say that they crashed, so none of their events is a suspect.
             self._remove_sessions(command.sessions, stamp, events, crashed=False)
             return GroupCommandApplied()
+        # A command that a restore interrupts is sent again. By then, the restore has erased the
+        # redeliveries that it rests on, or has brought back the events that it gives up.
+        epoch = command.epoch if isinstance(command, ResolveDeadLetters | RecordLoss) else None
+        if epoch not in (None, stamp.epoch):
+            raise ConflictError("a backup has been restored in the meantime", reason="version")
         if command.group not in self.groups and not isinstance(command, JoinGroup):
             return GroupCommandApplied()  # The group has been deleted in the meantime.
 
@@ -188,7 +193,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 return GroupCommandApplied(accepted=self._intervene(command, stamp, events))
             case ResolveDeadLetters():
                 events.append(GroupChanged(command.group))
-                return GroupCommandApplied(accepted=self._resolve_dead_letters(command, stamp))
+                accepted = self._resolve_dead_letters(command, stamp)
+                return GroupCommandApplied(accepted=accepted, epoch=stamp.epoch)
             case DiscardDeadLetters():
                 events.append(GroupChanged(command.group))
                 return GroupCommandApplied(discarded=self._discard(command, stamp))

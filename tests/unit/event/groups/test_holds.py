@@ -261,6 +261,21 @@ def test_a_release_that_stands_by_holds_its_topics_until_it_is_rolled_back() -> 
     assert groups.claimed(event(6, "b")) == []
 
 
+def test_a_command_from_before_a_restore_resolves_no_dead_letter() -> None:
+    groups = Groups()
+    groups.join("a")
+    groups.commit(2, letters=(NewDeadLetter(2, "a", 1),))
+    epoch = groups.apply(ResolveDeadLetters("g", "a", (2,), "retrying", BY)).epoch
+
+    groups.epoch += 1
+
+    with pytest.raises(ConflictError):
+        groups.apply(ResolveDeadLetters("g", "a", (2,), "retried", BY, epoch))
+    with pytest.raises(ConflictError):
+        groups.apply(RecordLoss("g", (2, 2), 1, 0.0, dead_letters={"a": (2,)}, epoch=epoch))
+    assert groups.claimed(dead_letter(2, event(1))) == [2]
+
+
 def test_a_group_with_dead_letters_is_not_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     set_limits(monkeypatch, EVENT_GROUPS_MAX=1)
     groups = Groups()
