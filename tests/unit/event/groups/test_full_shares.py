@@ -1,4 +1,4 @@
-"""A full share stops new work, but neither the handlers that empty it nor, for good, any other."""
+"""A full share stops new work, but not the handlers that empty it, and makes no dead letters."""
 
 from __future__ import annotations
 

@@ -291,7 +291,7 @@ def test_a_group_with_dead_letters_is_not_replaced(monkeypatch: pytest.MonkeyPat
     assert groups.join("a", group="new").replaced == "g"
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.seeds(5)
 def test_no_sequence_of_releases_skips_or_repeats_an_event(seed: int) -> None:
     random = Random(seed)
     groups = Groups()

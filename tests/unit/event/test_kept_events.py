@@ -261,6 +261,10 @@ def test_a_forgotten_group_is_named_and_stops_holding_after_a_week(
 
     async def scenario(cluster: Cluster) -> None:
         await retire(cluster, size=400 * KB)
+        # The service goes on without the group. Otherwise, `service_down` would explain its lag.
+        await cluster.stop(0)
+        cluster.deploy(0, Service("mailer"))
+        await cluster.open(0)
         await cluster.sleep(35.0)
         assert await findings(cluster[0]) == {"consumer_lag": "info"}
         await publish(cluster[0], range(12), size=10 * KB)
