@@ -75,7 +75,10 @@ def _check_losses(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         elif group.lost and (
             not group.consumers or snapshot.time - group.lost_at < DATA_LOSS_WINDOW
         ):
-            problem = f"consumer group {group.name} has lost {lost}, because they expired"
+            problem = (
+                f"consumer group {group.name} has lost {lost}, because they expired or a restored "
+                "backup lacked them"
+            )
         else:
             continue
         advice = _start_or_delete(group)
