@@ -150,7 +150,12 @@ class ConsumerGroups:
             try:
                 group = await log.wait_member(clock.now() + TIMEOUT)
                 await group.barrier(clock.now() + TIMEOUT)
-                orphans = self.state_machine.sessions() - group.state_machines.sessions().keys()
+                sessions = self.state_machine.sessions()
+                orphans = sessions - group.state_machines.sessions().keys()
+                restore = group.state_machines.last_restore
+                if GroupStateMachine.number in restore.state_machines:
+                    # A session from before the restore may still be open, but can't commit offsets.
+                    orphans |= set(filter(restore.predates, sessions))
                 if not orphans:
                     return
                 command = RemoveConsumers(tuple(sorted(orphans)[: limits.SESSIONS_MAX]))
