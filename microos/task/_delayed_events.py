@@ -143,8 +143,10 @@ class DelayedEventPublisher:
         """Publish one batch of due events, and record which of them were accepted."""
         # A restore between the two commands would undo the publication and bring the events back.
         # It also ends this session, so that we can't go on to remove them.
-        ttl = self._kernel.settings.sync.command_ttl
-        session = await self._kernel.log.session(ttl, timeout=TIMEOUT)
+        # `log.session` is for leases, and would stall while the application blocks its event loop.
+        deadline = self._clock.now() + TIMEOUT
+        group = await self._kernel.log.wait_joined(deadline)
+        session = await group.sessions.get(self._kernel.settings.sync.command_ttl, deadline)
         # A leader that is still replaying the log would publish old events again.
         await self._kernel.log.barrier(timeout=TIMEOUT)
         table = self._store.state_machine.tasks

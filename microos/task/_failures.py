@@ -57,7 +57,7 @@ class Failures:
         self.sizes[function] = self.sizes.get(function, 0) + size
         if not self.sizes[function]:
             del self.sizes[function]
-        for dependency in set(task.after):
+        for dependency in dict.fromkeys(task.after):
             dependents = self.dependents.setdefault(dependency, set())
             if size > 0:
                 dependents.add(key)

@@ -160,6 +160,7 @@ def test_a_full_quota_neither_prevents_nor_evicts_a_compensation() -> None:
     driver.advance(2 * TTL)
 
     assert driver["b"].traceback == ""
+    assert driver.state_machine.tasks.size < 2000  # The failed saga and its compensation.
     assert driver.apply(ChangeTask("b", UNDO, "retry")) == "done"
     driver.finish("b")
     assert driver.running(2) == []

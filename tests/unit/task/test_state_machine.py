@@ -251,7 +251,8 @@ def test_a_long_chain_fails_in_steps_and_can_be_retried_in_order(driver: Driver)
     driver.apply(ChangeTask(ids[0], NAME, "cancel"))
     assert driver[ids[-1]].state == "blocked" and driver.state_machine.has_leftover_work
     driver.advance()
-    assert driver[ids[-1]].error == f"its dependency {ids[-2]!r} has failed"
+    fate = "has waited for a task that was cancelled"
+    assert driver[ids[-1]].error == f"its dependency {ids[-2]!r} {fate}"
 
     driver.apply(*(ChangeTask(id, NAME, "retry") for id in ids))
     assert [driver[id].state for id in ids[:3]] == ["queued", "blocked", "blocked"]

@@ -185,7 +185,7 @@ class TaskChecker:
             return
         self._unsuccessful.add(id)
         dependencies = self._dependencies.get(id, ())
-        if task.reason == "dependency" and self._unsuccessful.isdisjoint(dependencies):
+        if task.reason.endswith("dependency") and self._unsuccessful.isdisjoint(dependencies):
             self._fail("dependency", f"{id} has failed, but none of {dependencies} has")
 
     def _check_events_and_ticks(self) -> None:
@@ -315,7 +315,7 @@ class TaskChecker:
                 self._fail("lost", f"{id} has disappeared")
             elif task.state == "succeeded" and id not in self._returned:
                 self._fail("result", f"{id} has succeeded, but its function never returned")
-            elif task.state == "failed" and task.reason == "dependency":
+            elif task.state == "failed" and task.reason.endswith("dependency"):
                 self._sim.sometimes("task.dependency_failed")
             elif task.state == "failed" and id not in self._started:
                 self._fail("lost", f"{id} has failed without running: {task}")
