@@ -320,7 +320,7 @@ class _Restorer:
             for voter_id in voters(configuration):
                 nursery.start_soon(ask, voter_id)
         if short and failure_tolerance(configuration, set(voters(configuration)) - short) < 0:
-            names = ", ".join(sorted(map(kernel.members.address_book.name_of, short)))
+            names = ", ".join(sorted(map(kernel.members.address_book.name_of, sorted(short))))
             raise LimitError(
                 f"it takes {needed / limits.MIB:.1f} MiB of free disk space on most voters; free "
                 f"up space on {names}",

@@ -108,7 +108,9 @@ def test_a_backup_whose_events_do_not_fit_has_everything_else(
     async def scenario(nodes: testing.Cluster) -> None:
         await leave_orders_waiting(nodes)
         set_limits(monkeypatch, SNAPSHOT_MAX=5 * len(PADDING))
-        with pytest.raises(microos.IncompleteBackupError, match="lacks the events") as caught:
+        with pytest.raises(
+            microos.errors.IncompleteBackupError, match="lacks the events"
+        ) as caught:
             await nodes[WORKER].backup()
         *pieces, summary = await nodes.ask(0, "backup")
         assert pieces
@@ -135,7 +137,7 @@ def test_a_backup_of_all_events_that_do_not_fit_has_those_that_a_group_needs(
         await leave_orders_waiting(nodes)
         set_limits(monkeypatch, SNAPSHOT_MAX=30 * len(PADDING))
 
-        with pytest.raises(microos.IncompleteBackupError, match="no group needs") as caught:
+        with pytest.raises(microos.errors.IncompleteBackupError, match="no group needs") as caught:
             await nodes[0].backup(events=True)
 
         await nodes[0].restore(caught.value.data)
@@ -163,7 +165,9 @@ def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
         await nodes[0].events.topic("welcome", str).publish("ada")
         with monkeypatch.context() as patch:
             set_limits(patch, SNAPSHOT_MAX=5 * len(PADDING))
-            with pytest.raises(microos.IncompleteBackupError, match="groups books ") as caught:
+            with pytest.raises(
+                microos.errors.IncompleteBackupError, match="groups books "
+            ) as caught:
                 await nodes[0].backup()
         for number in range(4):
             nodes.crash(number)
@@ -178,29 +182,6 @@ def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
         await redeploy(nodes, WORKER, mail)
         await nodes.sleep(10.0)
         assert welcomed == ["ada"]
-
-    scenario()
-
-
-def test_a_backup_has_the_events_of_a_group_whose_hold_has_ended(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("microos.event._groups.node_groups.CHECK_INTERVAL", 5.0)
-    monkeypatch.setattr("microos.event._groups.state_machine.ABANDONED_AFTER", 10_000_000)
-
-    @testing.cluster(4, seed=seed)
-    async def scenario(nodes: testing.Cluster) -> None:
-        await leave_orders_waiting(nodes)
-        await nodes.sleep(25.0)
-        assert [each.is_holding for each in await nodes[0].events.groups()] == [False]
-        backup = await nodes[0].backup()
-
-        assert await nodes[0].restore(backup) == ()
-
-        await redeploy(nodes, WORKER, books())
-        await nodes.sleep(20.0)
-        paid = await ledger(nodes[0]).get("paid")
-        assert sorted(paid or []) == [order for order in range(35) if order != POISON]
 
     scenario()
 

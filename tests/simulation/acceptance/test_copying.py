@@ -14,6 +14,7 @@ import trio
 
 import microos
 from microos.testing import Cluster, Clusters
+from tests.support.old_backups import backup_without_events
 from tests.support.scenarios.copying import (
     calls,
     finding_of,
@@ -25,7 +26,6 @@ from tests.support.scenarios.copying import (
     status_of,
     stored,
 )
-from tests.support.tuning import set_limits
 
 pytestmark = pytest.mark.sim
 
@@ -54,10 +54,8 @@ class Disasters:
         cluster = self.random.choice([self.eu, self.us, self.us])
         if self.random.random() < 0.7:
             self.backups[cluster].append(await cluster[0].backup(events=True))
-            return
-        with pytest.MonkeyPatch.context() as monkeypatch:
-            set_limits(monkeypatch, SNAPSHOT_MAX=0)
-            self.backups[cluster].append(await cluster[0].backup())  # No event fits.
+        else:
+            self.backups[cluster].append(await backup_without_events(cluster[0]))
 
     async def restore(self) -> None:
         cluster = self.random.choice([self.eu, self.us, self.us, self.us])

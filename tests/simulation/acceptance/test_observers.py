@@ -144,7 +144,7 @@ def test_an_observer_preserves_the_config_when_all_log_replicas_are_lost() -> No
             cluster.crash(number)
         await cluster.wait_until(lambda: not cluster[observer].statistics().leader, 30.0)
 
-        with pytest.raises(microos.IncompleteBackupError, match="the tasks") as caught:
+        with pytest.raises(microos.errors.IncompleteBackupError, match="the tasks") as caught:
             await cluster[observer].backup(stale=True)
         cluster.crash(observer)
         for number in range(3):

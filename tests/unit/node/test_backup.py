@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock, patch
+
 import pytest
 import trio
 
@@ -10,6 +12,7 @@ from microos._base.encoding.codec import encode
 from microos._base.security.keyring import format_key
 from microos._kernel.storage.snapshot import encode_snapshot
 from microos._node.backup_file import decode_backup, empty_state
+from microos._node.internals import features_of
 from microos.auth._rejections import INTERVAL
 from microos.config._config import ConfigVersion
 from microos.errors import RejectedError
@@ -161,3 +164,17 @@ def test_no_write_is_refused_or_lost_once_a_restore_has_returned(size: int) -> N
             assert (await cluster[restorer].config.read_latest(node.name)).value
 
     run_cluster(scenario, size, settings=Settings.local(raft={"voters": size}))
+
+
+def test_a_restore_says_that_it_does_not_rewind_kafkas_offsets() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        backup = await cluster[0].backup()
+        assert await cluster[0].restore(backup) == ()
+
+        with patch.object(features_of(cluster[0]).event_parts, "broker", Mock()):
+            (notice,) = await cluster[0].restore(backup)
+
+        assert "Kafka" in notice
+
+    run_cluster(scenario, 1)

@@ -605,8 +605,13 @@ def test_readers_wait_at_unreadable_events(reader: int, remedy: str) -> None:
 
     async def scenario(cluster: Cluster) -> None:
         async def follow() -> None:
-            async for event in cluster[reader].events.topic("placed", int).subscribe(after=0):
-                seen.append(event.value)
+            async with cluster[reader].events.topic("placed", int).subscribe(after=0) as placed:
+                seen.append((await anext(placed)).value)
+                if remedy == "forget":
+                    with pytest.raises(microos.RejectedError, match="have expired"):
+                        await anext(placed)
+                async for event in placed:
+                    seen.append(event.value)
 
         name = damage(cluster, "`events-*`", "unreadable")
         await start(cluster)
