@@ -24,7 +24,6 @@ from microos._base.python.exports import export_lazily
 from microos.errors import (
     CircuitOpenError,
     ConflictError,
-    IncompleteBackupError,
     LeaseLostError,
     LimitError,
     MicroosError,
@@ -63,7 +62,6 @@ __all__ = [
     "CircuitOpenError",
     "ConflictError",
     "Event",
-    "IncompleteBackupError",
     "LeaseLostError",
     "LimitError",
     "MicroosError",

@@ -260,7 +260,7 @@ class RejectedError(MicroosError):
     no data directories. Bucket operations also use `bucket_kind`, `not_durable` and `may_evict`. A
     restore uses `unauthenticated`, and issuing a token without a cluster secret uses `no_secret`.
     Background tasks use `unknown_task` and, for a task that never started, `cancelled`, `expired`
-    and `dependency`. A subscription that has missed events uses `expired` too, and a message that
+    and `dependency`. A reader that has missed events uses `expired` too, and a message that
     only durable handlers wait for uses `not_durable`.
 
     To reject a call, raise this class or your own subclass from a handler. A caller catches your
@@ -346,7 +346,7 @@ class IncompleteBackupError(LimitError):
     Example:
         >>> try:
         ...     data = await node.backup()
-        ... except microos.IncompleteBackupError as error:
+        ... except microos.errors.IncompleteBackupError as error:
         ...     data = error.data
     """
 

@@ -217,7 +217,11 @@ def test_a_view_whose_error_becomes_a_response_frees_its_variables(
 def test_a_view_that_may_have_had_an_effect_invites_no_retry(stack: ExitStack) -> None:
     starlette = Starlette()
     install(starlette, settings=SETTINGS)
-    starlette.add_route("/{case}", lambda request: view(request.path_params["case"]), METHODS)
+
+    def endpoint(request: Any) -> Any:
+        return view(request.path_params["case"])
+
+    starlette.add_route("/{case}", endpoint, METHODS)
     flask = Flask("shop")
     flask.route("/<case>", methods=METHODS)(view)
     extension(stack, settings=SETTINGS).init_app(flask)

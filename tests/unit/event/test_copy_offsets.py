@@ -10,6 +10,7 @@ import trio
 
 from microos._base.encoding.codec import encode
 from microos._node import backup
+from microos._node.backup_file import BackupHeader
 from microos._node.internals import features_of
 from microos._peering.exports import Exports
 from microos._peering.messages import EventsRequest
@@ -34,8 +35,7 @@ async def publish(cluster: Cluster, *values: Any) -> None:
 def test_an_offset_and_a_backup_of_0_6_are_continued(
     is_rebuilt: bool, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    header = backup.BackupHeader
-    monkeypatch.setattr(backup, "BackupHeader", lambda *fields: header(*fields[:3]))
+    monkeypatch.setattr(backup, "BackupHeader", lambda *fields: BackupHeader(*fields[:3]))
 
     @clusters({"eu": (1,), "us": (1,)}, seed=seed, backend="trio")
     async def scenario(world: Clusters) -> None:

@@ -10,7 +10,6 @@ import pytest
 from microos import Service
 from microos._base.encoding.codec import encode
 from microos._node.internals import features_of
-from microos.event._log import state_machine
 from microos.event._log.chunk import EventChunk
 from microos.event._log.kept import REMOVED_TOPICS_MAX, RemovedTopics, Share
 from microos.event._log.local import EventLog
@@ -32,7 +31,7 @@ from tests.unit.event.log.applied_log import Log
 @pytest.fixture
 def log(monkeypatch: pytest.MonkeyPatch) -> Log:
     """A log with three closed chunks of two events each."""
-    monkeypatch.setattr(state_machine.limits, "EVENTS_PER_CHUNK", 2)
+    monkeypatch.setattr("microos._base.limits.EVENTS_PER_CHUNK", 2)
     log = Log()
     for _ in range(7):
         log.publish()
