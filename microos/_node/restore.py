@@ -188,11 +188,15 @@ def _adapt(
     (events,) = [copy for copy in copies if isinstance(copy, EventStateMachine)]
     # Replacing our log with an incomplete copy would erase the very events that the copy lacks. But
     # the backup's offsets only apply to the log that it was taken from, and would skip the events
-    # of any other.
+    # of any other. And once ours may have dropped an event that the file has, the rewound groups
+    # would skip that one, unnoticed, so the file's log with its reported gaps is the better one.
     keeps_log = (
         own_log is not None
         and own_log.provenance == events.provenance
         and own_log.position >= events.last
+        and own_log.expired <= events.expired
+        and own_log.forgotten <= events.forgotten
+        and not events.expired_chunks()
     )
     if keeps_log:
         numbers = tuple([each for each in numbers if each != events.number])

@@ -238,17 +238,16 @@ class ConsumerGroups:
         )
         return self.kernel.readiness.reason() or reason or timed_out
 
-    async def record_losses(self, dropped: Iterable[StoredEvent]) -> None:
+    async def record_losses(self, dropped: Iterable[StoredEvent], epoch: int) -> None:
         """Tell the groups which of their unfinished events the log is about to remove.
 
         Args:
             dropped: At most one chunk's worth of events, oldest first, whether finished or not.
+            epoch: The epoch in which they were read. A loss doesn't apply to restored groups.
 
         Raises:
             MicroosError: If a loss may not have been recorded. The events must then stay.
         """
-        member = self.kernel.log.member_group
-        epoch = None if member is None else member.state_machines.epoch
         by_topic: dict[str, list[StoredEvent]] = {}
         for stored in dropped:
             by_topic.setdefault(decode_record(stored.record).topic, []).append(stored)

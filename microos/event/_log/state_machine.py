@@ -615,17 +615,17 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """Return a group whose full share stops a topic, or an empty string.
 
         Args:
-            cause: The topic of the event whose handler is publishing. The shares that stop this
-                topic let the handler pass, because they could never empty otherwise. They admit no
-                new work for it, so what it adds is limited by its backlog.
+            cause: The topic of the event whose handler is publishing. If that topic is stopped
+                itself, the handler passes every share. Otherwise its own could never empty, and two
+                groups that publish to each other would wait forever. It gets no new work, so what
+                it adds is limited by its backlog.
         """
         if not is_broker_topic(topic):  # Platform events and dead letters are never refused.
             return ""
-        full = self._full_shares
-        stopping = [name for name, each in full.items() if matches_any(each.patterns, topic)]
-        if cause and is_broker_topic(cause):
-            stopping = [name for name in stopping if not matches_any(full[name].patterns, cause)]
-        return min(stopping, default="")
+        if cause and self.full_group(cause):
+            return ""
+        full = self._full_shares.items()
+        return min((name for name, each in full if matches_any(each.patterns, topic)), default="")
 
     def room(self, topic: str) -> float:
         """Return the bytes that a topic can still take, which is infinite by default."""

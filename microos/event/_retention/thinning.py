@@ -320,7 +320,7 @@ class ChunkThinner:
 
         # Record a loss first, so that a crash can't make it a silent one.
         for dropped in filter(None, run.dropped):
-            await self._record_losses(dropped)
+            await self._record_losses(dropped, epoch)
         await self._execute(command)
         for file in files:
             self._surveys.pop(file, None)

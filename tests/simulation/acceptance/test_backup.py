@@ -147,8 +147,9 @@ def test_a_backup_of_all_events_that_do_not_fit_has_those_that_a_group_needs(
     scenario()
 
 
+@pytest.mark.parametrize("fate", ["disks lost", "handled and expired"])
 def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
-    seed: int, monkeypatch: pytest.MonkeyPatch
+    seed: int, monkeypatch: pytest.MonkeyPatch, fate: str
 ) -> None:
     mail = microos.Service("mail")
     welcomed: list[str] = []
@@ -169,11 +170,19 @@ def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
                 microos.errors.IncompleteBackupError, match="groups books "
             ) as caught:
                 await nodes[0].backup()
-        for number in range(4):
-            nodes.crash(number)
-        for number in range(4):
-            nodes.restart(number, disk=False)
-        await nodes.ready()
+        if fate == "disks lost":
+            for number in range(4):
+                nodes.crash(number)
+            for number in range(4):
+                nodes.restart(number, disk=False)
+            await nodes.ready()
+        else:
+            await redeploy(nodes, WORKER, mail)
+            await nodes[0].events.retention(seconds=24)
+            await nodes.sleep(30.0)
+            assert not await nodes[0].events.search("welcome")
+            await redeploy(nodes, WORKER, microos.Service("idle"))
+            welcomed.clear()
 
         await nodes[WORKER].restore(caught.value.data)
 

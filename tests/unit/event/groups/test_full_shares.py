@@ -31,17 +31,18 @@ async def redeploy(cluster: Cluster, *services: Service) -> None:
     await cluster.ready()
 
 
-async def fill_shares(cluster: Cluster, topic: str) -> None:
-    """Stop all consumers, and let a backlog of 12 events expire."""
+async def fill_shares(cluster: Cluster, *topics: str) -> None:
+    """Stop all consumers, and let a backlog of 12 events on each topic expire."""
     await cluster.ready()
     await cluster[0].wait_ready()
     await cluster[0].events.retention(seconds=24, size=400_000)
     await redeploy(cluster)
-    for _ in range(12):
+    for topic in topics * 12:
         await cluster[0].events.topic(topic, str).publish("x" * 10_000)
     await cluster.sleep(30.0)
-    with pytest.raises(LimitError):
-        await cluster[0].events.topic(topic, str).publish("new")
+    for topic in topics:
+        with pytest.raises(LimitError):
+            await cluster[0].events.topic(topic, str).publish("new")
 
 
 def test_handlers_publish_past_the_shares_that_stop_their_own_topic() -> None:
@@ -57,6 +58,21 @@ def test_handlers_publish_past_the_shares_that_stop_their_own_topic() -> None:
         await cluster.wait_until(lambda: len(done) == 24, 10.0)
         await cluster.sleep(3.0)
         await cluster[0].events.topic("order.placed", str).publish("new")
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: services)
+
+
+def test_two_groups_that_publish_to_each_other_empty_their_shares() -> None:
+    done: list[str] = []
+    services = [relay("orders", "paid", "placed", done), relay("payments", "placed", "paid", done)]
+
+    async def scenario(cluster: Cluster) -> None:
+        done.clear()
+        await fill_shares(cluster, "placed", "paid")
+
+        await redeploy(cluster, *services)
+
+        await cluster.wait_until(lambda: len(done) == 24, 60.0)
 
     run_cluster(scenario, 1, seeds=1, services=lambda _: services)
 
