@@ -204,14 +204,14 @@ def test_a_backup_of_the_old_release_is_restored_but_not_the_reverse(web: Host, 
     assert "600" in web.run("microos config get limits")
 
 
-def test_an_old_worker_cannot_replace_its_agent_after_an_upgrade_in_place(web: Host) -> None:
+def test_an_old_worker_cannot_use_its_new_agent_after_an_upgrade_in_place(web: Host) -> None:
     serve_the_readme_application(web)
     assert web.request("POST", "/orders", {"item": "book", "count": 2}) == {"left": 98}
     stop, start, wait = runbook_steps("upgrade.md", "An embedded application")
 
     web.follow("pip install")
     os.kill(web.holder(), signal.SIGKILL)
-    web.wait_for("ModuleNotFoundError")
+    web.wait_for("wrong_version")
 
     web.follow(*stop, *start)
     web.wait_for("startup complete", 4)
