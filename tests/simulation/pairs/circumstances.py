@@ -504,6 +504,11 @@ async def _fill(site: Site, add: Callable[[microos.Node, str, bytes], Awaitable[
             await add(site.any_shop(), f"ballast-{number}", bytes(size))
         except microos.LimitError:
             return False
+        except microos.UncertainError as error:
+            # While a replica restarts, the full ones can't say for it that the write has failed.
+            if "out of memory" not in str(error):
+                raise
+            return False
         return True
 
     numbers = count()
