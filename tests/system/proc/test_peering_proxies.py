@@ -79,6 +79,7 @@ class Site:
     def _environment(self, cluster: str) -> dict[str, str]:
         settings = {"CLUSTER": cluster, "SECRET": SECRET, "SEEDS": self._seeds[cluster]}
         settings |= {"BIND": self._seeds[cluster], "TIMEOUT": str(TIMEOUT)}
+        settings["KV__REQUIRE_DATA_DIR"] = "false"  # An export stores an account.
         named = {f"MICROOS_{name}": value for name, value in settings.items()}
         return {**os.environ, **FAST_BOOTSTRAP, **named}
 
