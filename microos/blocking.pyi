@@ -36,7 +36,7 @@ from microos.discovery._discovery import Heartbeat
 from microos.discovery._instance import Instance, InstanceChange
 from microos.discovery._record import Subscription
 from microos.event._groups.info import GroupInfo
-from microos.event._log.state_machine import Retention
+from microos.event._log.commands import Retention
 from microos.event._messages.transient import Message
 from microos.event._record import Event, FailedEvent
 from microos.gossip.members import GossipMember

@@ -29,9 +29,9 @@ from microos._peering.offsets import TopicOffsets, split_old_offset
 from microos._peering.remote import MESSAGE_LENGTH, RemoteCluster
 from microos._peering.state_machine import Peering
 from microos.errors import ConflictError, MicroosError, RemoteProtocolError, UnavailableError
+from microos.event._log.commands import CopyEvents, CopyOffset
 from microos.event._log.kept import share_advice
 from microos.event._log.provenance import Provenance
-from microos.event._log.state_machine import CopyEvents, CopyOffset
 from microos.event._parts import EventParts
 from microos.event._record import SPAN_HEADERS_AT, EventRecord, effective_id, is_redelivery
 from microos.event._topic import matches_any

@@ -46,7 +46,7 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.event._log.chunk import EventFilter
-from microos.event._log.state_machine import CopyOffset
+from microos.event._log.commands import CopyOffset
 from microos.event._parts import EventParts
 from microos.event._record import SPAN_HEADERS_AT, EventRecord, decode_record, is_redelivery
 from microos.event._topic import matches_any

@@ -23,8 +23,8 @@ from msgspec import Meta
 from microos._base import limits
 from microos._kernel.membership.health import Health
 from microos.discovery._record import EndpointOptions
+from microos.event._log.commands import CopyOffset
 from microos.event._log.provenance import PERIODS_MAX, EventPeriod, Position, Provenance
-from microos.event._log.state_machine import CopyOffset
 from microos.event._record import EventRecord
 from microos.event._topic import matches_any
 from microos.rpc.messages import SPAN_BYTES, Count, Endpoint, Metadata

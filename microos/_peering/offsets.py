@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._peering.messages import EventsRequest
 from microos.errors import LimitError
+from microos.event._log.commands import CopyOffset, ReadPosition
 from microos.event._log.provenance import (
     PERIODS_KNOWN,
     EventPeriod,
@@ -29,7 +30,6 @@ from microos.event._log.provenance import (
     epoch_of,
     last_shared,
 )
-from microos.event._log.state_machine import CopyOffset, ReadPosition
 from microos.event._topic import matches_any, topic_matches
 
 EPOCHS_MAX = 8

@@ -7,7 +7,7 @@ from microos._base.python.exports import export_lazily
 if TYPE_CHECKING:
     from microos.event._events import Events
     from microos.event._groups.info import GroupInfo
-    from microos.event._log.state_machine import Retention
+    from microos.event._log.commands import Retention
     from microos.event._messages.transient import Message, MessageReader
     from microos.event._reader import EventReader
     from microos.event._record import Event, FailedEvent

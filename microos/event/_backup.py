@@ -23,8 +23,9 @@ from microos.errors import UnavailableError
 from microos.event._groups.holds import Hold
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventChunk
+from microos.event._log.closed import ClosedChunk, describe_part
 from microos.event._log.local import EventLog
-from microos.event._log.state_machine import ClosedChunk, EventStateMachine, describe_part
+from microos.event._log.state_machine import EventStateMachine
 
 EVENT_OVERHEAD = 32
 """An upper bound for the bytes that an event takes in a file, besides its record."""

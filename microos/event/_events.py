@@ -26,7 +26,8 @@ from microos.event._groups.commands import DeleteGroup, FailingAction
 from microos.event._groups.info import GroupInfo
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
-from microos.event._log.state_machine import RETENTION_BYTES_MAX, Retention, SetRetention
+from microos.event._log.commands import Retention, SetRetention
+from microos.event._log.state_machine import RETENTION_BYTES_MAX
 from microos.event._parts import EventParts
 from microos.event._reader import PageIterator
 from microos.event._record import (

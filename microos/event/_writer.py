@@ -32,8 +32,9 @@ from microos.errors import (
     RemoteProtocolError,
     UncertainError,
 )
+from microos.event._log.commands import CopyEvents
 from microos.event._log.publisher import EventPublisher
-from microos.event._log.state_machine import CopyEvents, EventStateMachine
+from microos.event._log.state_machine import EventStateMachine
 from microos.event._messages.transient import MessageBus
 from microos.event._record import (
     FAILED_GROUP,

@@ -33,7 +33,7 @@ from microos._peering.messages import (
 from microos._peering.websocket import WebSocket
 from microos.discovery._record import EndpointOptions
 from microos.event._cloud_events import to_json
-from microos.event._log.state_machine import CopyOffset
+from microos.event._log.commands import CopyOffset
 from microos.event._record import FAILED_GROUP, EventRecord
 from microos.rpc.failure import error_to_frame
 from microos.rpc.messages import ErrorSubclass, FailureFrame

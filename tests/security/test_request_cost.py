@@ -29,13 +29,8 @@ from microos.errors import LimitError
 from microos.event._groups import commands as group
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
-from microos.event._log.state_machine import (
-    CopyEvents,
-    CopyOffset,
-    EventStateMachine,
-    PublishEvents,
-    SetRetention,
-)
+from microos.event._log.commands import CopyEvents, CopyOffset, PublishEvents, SetRetention
+from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import EventRecord
 from microos.kv._durable import state_machine as kv
 from microos.monitor import _inventory as inventory

@@ -19,7 +19,8 @@ from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import is_numbered, read_file, replace_file, wrap_os_errors
 from microos.errors import StorageError
 from microos.event._log.chunk import decode_chunk
-from microos.event._log.state_machine import ClosedChunk, EventStateMachine
+from microos.event._log.closed import ClosedChunk
+from microos.event._log.state_machine import EventStateMachine
 
 
 class ChunkStore:

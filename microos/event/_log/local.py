@@ -30,22 +30,20 @@ from microos._kernel.membership.ring_membership import advert_of
 from microos.errors import MicroosError, UnavailableError
 from microos.event._log.chunk import EventChunk, EventFilter, decode_chunk
 from microos.event._log.chunk_store import ChunkStore
+from microos.event._log.closed import ClosedChunk
+from microos.event._log.commands import DiscardChunks, ExpireEvents
 from microos.event._log.kept import Share
 from microos.event._log.loss_report import describe_chunk
-from microos.event._log.publisher import EventPublisher
-from microos.event._log.remote import RemoteLog
-from microos.event._log.replication import ChunkReplication
-from microos.event._log.state_machine import (
-    CHUNKS_PER_RETENTION,
+from microos.event._log.notifications import (
     ChunkExpired,
     ChunkRemoved,
-    ClosedChunk,
-    DiscardChunks,
-    EventStateMachine,
-    ExpireEvents,
     PublishingPaused,
     PublishingResumed,
 )
+from microos.event._log.publisher import EventPublisher
+from microos.event._log.remote import RemoteLog
+from microos.event._log.replication import ChunkReplication
+from microos.event._log.state_machine import CHUNKS_PER_RETENTION, EventStateMachine
 from microos.event._record import StoredEvent
 from microos.event._store import GAP, GAP_ADVICE, READ, EventPage, ReadEventsRequest
 from microos.gossip.members import listed_members

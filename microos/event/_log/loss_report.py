@@ -2,7 +2,8 @@
 
 from datetime import UTC, datetime
 
-from microos.event._log.state_machine import SECOND, ClosedChunk
+from microos.event._log.closed import ClosedChunk
+from microos.event._log.state_machine import SECOND
 
 
 def describe_chunk(closed: ClosedChunk) -> str:

@@ -16,9 +16,7 @@ from microos._kernel.execution.handle import in_caller
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.batches import BatchWriter
 from microos.errors import LimitError, UncertainError
-from microos.event._log.kept import is_share_rejection
-from microos.event._log.state_machine import (
-    EventStateMachine,
+from microos.event._log.commands import (
     PausePublishing,
     PublishEvents,
     PublishResult,
@@ -26,6 +24,8 @@ from microos.event._log.state_machine import (
     RetentionResult,
     SetRetention,
 )
+from microos.event._log.kept import is_share_rejection
+from microos.event._log.state_machine import EventStateMachine
 
 LINGER = 0.01
 """The minimum number of seconds between batches.

@@ -40,7 +40,8 @@ from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.errors import MicroosError, StorageError, UnavailableError
 from microos.event._log.chunk import EventChunk
 from microos.event._log.chunk_store import ChunkStore
-from microos.event._log.state_machine import ClosedChunk, EventStateMachine
+from microos.event._log.closed import ClosedChunk
+from microos.event._log.state_machine import EventStateMachine
 from microos.event._store import GAP_ADVICE
 from microos.event._topic import PLATFORM_PREFIX
 from microos.gossip.members import GossipMember, MemberState

@@ -24,6 +24,8 @@ Up to format 6, a chunk was removed as it expired. Those entries must replay as 
 only ends with the first command that has `spares_needed`. All commands that can make a chunk expire
 early carry it, because a publisher may be faster than an upgraded leader's first `ExpireEvents`.
 
+The commands are in `commands.py`, and the descriptor of a closed chunk is in `closed.py`.
+
 Threads: node only.
 """
 
@@ -33,24 +35,46 @@ from collections.abc import Container, Mapping, Sequence
 from itertools import islice, pairwise
 from math import inf
 from operator import attrgetter
-from typing import Annotated
 
 import msgspec
 
 from microos._base import limits
 from microos._base.encoding.hashing import xxh3
 from microos._base.types import SessionId, pack_position
-from microos._kernel.consensus.retention import ClockReading, ClockTime, RetentionClock
+from microos._kernel.consensus.retention import ClockReading, RetentionClock
 from microos.errors import ConflictError, LimitError, OverloadedError, RemoteProtocolError
 from microos.event._log.chunk import EventChunk, decode_chunk
+from microos.event._log.closed import ClosedChunk, describe_part
+from microos.event._log.commands import (
+    Command,
+    CopyEvents,
+    CopyOffset,
+    DiscardChunks,
+    ExpireEvents,
+    PausePublishing,
+    PolicyCommand,
+    PublishEvents,
+    PublishResult,
+    Result,
+    Retention,
+    RetentionResult,
+    SetRetention,
+    SetShare,
+    ThinChunks,
+)
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
 from microos.event._log.kept import FILLED_SHARE, RemovedTopics, Share, share_advice
+from microos.event._log.notifications import (
+    ChunkExpired,
+    ChunkRemoved,
+    EventsAppended,
+    PublishingPaused,
+    PublishingResumed,
+    RetentionApplied,
+)
 from microos.event._log.provenance import (
-    PERIODS_KNOWN,
     PERIODS_MAX,
-    ClusterIdText,
     EventPeriod,
-    Position,
     Provenance,
 )
 from microos.event._record import EventRecord, StoredEvent, decode_record, is_redelivery, key_hash
@@ -77,237 +101,7 @@ SECOND = 1_000_000
 UNTHINNED_MAX = 2 * limits.EVENT_CHUNKS_MAX
 """How many expired chunks may wait for the leader. After downtime, all expire at once."""
 
-_Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 _last_of = attrgetter("last")
-
-
-class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Append events to the log atomically."""
-
-    records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
-    closes_old_chunk: bool = False
-    """A directory of 0.6 may have entries without it, which must replay to the same chunks."""
-    wall: ClockTime | None = None
-    """The publisher's wall clock, which the logs of 0.6 lack."""
-    spares_needed: bool = False
-    """Always true in new entries. The module's docstring explains those of format 6 and earlier."""
-    cause: str = ""
-    """The topic of the event whose handler publishes these, if a full share has rejected them."""
-
-
-class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Change the retention policy. Fields that are None keep their current value."""
-
-    seconds: _Number | None = None
-    size: _Number | None = None
-    quotas: dict[str, _Number] = {}
-    """Topics that aren't listed keep their current quota. A value of 0 removes the quota."""
-    spares_needed: bool = False
-
-
-class Retention(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster's retention policy for durable events, as returned by `Events.retention`.
-
-    Example:
-        >>> await node.events.retention(seconds=3600, quotas={"audit.login": 1_000_000})
-        Retention(seconds=3600, size=1073741824, quotas={'audit.login': 1000000})
-    """
-
-    seconds: int = limits.EVENT_RETENTION_SECONDS
-    """Events expire once they are this many seconds old. Defaults to 24 hours.
-
-    An expired event is removed as soon as no consumer group needs it.
-    """
-    size: int = limits.EVENT_RETENTION_BYTES
-    """The oldest events expire while the others exceed this many bytes. Defaults to 1 GiB."""
-    quotas: dict[str, int] = {}
-    """Size limits in bytes for individual topics. A topic at its quota rejects new events."""
-
-    def _changed(self, by: SetRetention) -> "Retention":
-        """Return the policy that results from applying a command."""
-        quotas = {topic: size for topic, size in {**self.quotas, **by.quotas}.items() if size}
-        return Retention(
-            self.seconds if by.seconds is None else by.seconds,
-            self.size if by.size is None else by.size,
-            quotas,
-        )
-
-
-class PausePublishing(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Pause publishing because most voters' disks are nearly full, or resume it."""
-
-    is_paused: bool
-
-
-class DiscardChunks(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Remove the closed chunks whose loss an operator has accepted."""
-
-    firsts: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX)]
-    """The position of each chunk's first event."""
-    digests: Annotated[tuple[int, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX)] = ()
-    """Their digests, which format 6 lacks. A chunk's intact replacement may have the same start."""
-
-
-class ReadPosition(msgspec.Struct, frozen=True, array_like=True):
-    """How far we have read the events that a cluster has published in one epoch."""
-
-    cluster_id: ClusterIdText
-    position: Position
-
-
-class CopyOffset(msgspec.Struct, frozen=True, array_like=True):
-    """How far another cluster's log has been copied (`_peering/offsets.py`)."""
-
-    cluster_id: ClusterIdText = ""
-    position: Position = 0
-    """This holds for all topics. Only 0.6 has stored it, but requests and responses use it too."""
-    lost_at: float = 0.0
-    """The Unix time at which events were last found to have been lost before they were copied."""
-    topics: dict[str, tuple[ReadPosition, ...]] = {}
-    """The offset of each topic or pattern."""
-    backlog_end: ReadPosition | None = None
-    """How far the log went while a topic had to wait, until that topic has caught up."""
-    periods: Annotated[tuple[EventPeriod, ...], msgspec.Meta(max_length=PERIODS_KNOWN)] = ()
-    periods_of: ClusterIdText = ""
-    """`periods` are the latest that we have seen in the log of the cluster with this ID."""
-    rollbacks: _Number = 0
-    """How often the other cluster has reused positions that we had read."""
-
-
-class CopyEvents(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Append a peering's events and move its offset, provided that the offset is still `old`."""
-
-    peering: str
-    old: CopyOffset
-    new: CopyOffset
-    records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
-    spares_needed: bool = False
-
-
-class ExpireEvents(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Apply the retention policy although nothing is being published."""
-
-    reading: ClockReading
-    spares_needed: bool = False
-
-
-class ThinChunks(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Replace some adjacent expired chunks with one that has the events which must be kept."""
-
-    epoch: int
-    """The epoch in which the leader chose them. A restore may bring back groups that need more."""
-    until: Position
-    """The leader has looked at all chunks up to this position, and left the others as they are."""
-    files: Annotated[tuple[str, ...], msgspec.Meta(max_length=limits.EVENT_CHUNKS_MAX)] = ()
-    kept: bytes = b""
-    """The file of the new chunk, or empty if nothing remains."""
-    removed: dict[str, Position] = {}
-    """The newest event that is removed from each topic."""
-
-
-class SetShare(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Record how full a group's share is."""
-
-    group: Annotated[str, msgspec.Meta(max_length=limits.SERVICE_NAME_LENGTH)]
-    share: Share | None
-    """None if less than half of it is in use."""
-
-
-class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The result of `PublishEvents` and `CopyEvents`. Threads: any."""
-
-    positions: tuple[int, ...]
-    repeated: tuple[int, ...] = ()
-    """The indexes of the records that were duplicates, and so weren't appended."""
-
-    def part(self, start: int, end: int) -> "PublishResult":
-        """Return the result for a slice of the records."""
-        repeated = tuple(i - start for i in self.repeated if start <= i < end)
-        return PublishResult(self.positions[start:end], repeated)
-
-
-class RetentionResult(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The result of every other command."""
-
-    retention: Retention
-
-
-_PolicyCommand = PublishEvents | CopyEvents | SetRetention | ExpireEvents
-Command = _PolicyCommand | PausePublishing | DiscardChunks | ThinChunks | SetShare
-Result = PublishResult | RetentionResult
-
-
-class ClosedChunk(msgspec.Struct, frozen=True, array_like=True):
-    """The descriptor of a closed, immutable chunk."""
-
-    first: int
-    """The position of the chunk's first event."""
-    last: int
-    time: int
-    """When the last event was appended, in microseconds on the state machine's clock."""
-    size: int
-    digest: int
-    """The XXH3-64 hash of the chunk's file."""
-    earliest: int
-    """`earliest` and `latest` span the chunk's event timestamps, in microseconds of Unix time."""
-    latest: int
-    topics: dict[str, int]
-    """The total size of each topic's events in bytes."""
-    generation: int = 0
-    """The `EventStateMachine.generation` that began with this chunk, if it replaces others."""
-
-    @property
-    def file(self) -> str:
-        """The name of the chunk's file."""
-        return f"events-{self.first:016x}-{self.digest:016x}"
-
-
-def describe_part(
-    old: Sequence[ClosedChunk], chunk: EventChunk, data: bytes, generation: int
-) -> ClosedChunk:
-    """Describe a chunk that has some of the events of others, and whose file is `data`."""
-    first, last = chunk.bounds
-    earliest = min(each.earliest for each in old)
-    latest = max(each.latest for each in old)
-    topics = chunk.topic_sizes()
-    return ClosedChunk(
-        first, last, old[0].time, chunk.size, xxh3(data), earliest, latest, topics, generation
-    )
-
-
-class EventsAppended(msgspec.Struct, frozen=True):
-    """New events were appended to the log."""
-
-
-class ChunkRemoved(msgspec.Struct, frozen=True):
-    """A chunk has been removed or replaced."""
-
-    closed: ClosedChunk
-    is_too_old: bool = False
-
-
-class ChunkExpired(msgspec.Struct, frozen=True):
-    """The retention policy no longer asks for a chunk."""
-
-    closed: ClosedChunk
-    is_early: bool = False
-    """Whether the policy would have kept it, but the log has too many chunks."""
-
-
-class RetentionApplied(msgspec.Struct, frozen=True):
-    """The retention policy has changed, or the leader has had it applied."""
-
-
-class PublishingPaused(msgspec.Struct, frozen=True):
-    """New events are being rejected because most voters' disks are nearly full."""
-
-    _logged_as = ("warning", "events_rejected")
-
-
-class PublishingResumed(msgspec.Struct, frozen=True):
-    """New events are being accepted again."""
-
-    _logged_as = ("info", "events_accepted")
 
 
 class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -418,7 +212,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self.clock.advance(stamp)
             if knew_downtime and not self.clock.knows_downtime:
                 self._before_downtime = (self.last, self._appended_at)
-        if self.thinned is None and isinstance(command, _PolicyCommand) and command.spares_needed:
+        if self.thinned is None and isinstance(command, PolicyCommand) and command.spares_needed:
             self._start_sparing()
         try:
             match command:

@@ -41,19 +41,12 @@ from microos.event._groups.holds import Hold
 from microos.event._groups.node_groups import ConsumerGroups
 from microos.event._groups.state_machine import GroupChanged
 from microos.event._log.chunk import EventChunk
+from microos.event._log.closed import ClosedChunk, describe_part
+from microos.event._log.commands import SetShare, ThinChunks
 from microos.event._log.kept import Share
 from microos.event._log.local import EventLog
-from microos.event._log.state_machine import (
-    CHUNK_BYTES,
-    CHUNK_TOPICS,
-    ChunkExpired,
-    ClosedChunk,
-    EventStateMachine,
-    RetentionApplied,
-    SetShare,
-    ThinChunks,
-    describe_part,
-)
+from microos.event._log.notifications import ChunkExpired, RetentionApplied
+from microos.event._log.state_machine import CHUNK_BYTES, CHUNK_TOPICS, EventStateMachine
 from microos.event._record import StoredEvent
 from microos.event._retention.shares import ChunkSieve, ClaimedBytes, share_size
 from microos.raft.composite import StateMachineRestored

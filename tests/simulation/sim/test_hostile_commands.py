@@ -18,7 +18,7 @@ from microos.config._state_machine import ConfigStateMachine
 from microos.discovery import _state_machine as registrations
 from microos.event._groups import commands as groups
 from microos.event._groups.state_machine import GroupStateMachine
-from microos.event._log import state_machine as events
+from microos.event._log import commands as events
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import EventRecord
 from microos.kv._durable import state_machine as durable

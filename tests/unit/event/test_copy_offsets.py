@@ -15,12 +15,8 @@ from microos._node.internals import features_of
 from microos._peering.exports import Exports
 from microos._peering.messages import EventsRequest
 from microos.errors import MicroosError
-from microos.event._log.state_machine import (
-    CopyEvents,
-    CopyOffset,
-    DiscardChunks,
-    EventStateMachine,
-)
+from microos.event._log.commands import CopyEvents, CopyOffset, DiscardChunks
+from microos.event._log.state_machine import EventStateMachine
 from microos.testing import Cluster, Clusters, clusters
 
 pytestmark = pytest.mark.sim

@@ -32,13 +32,8 @@ from microos.event._groups.commands import CommitOffsets, JoinGroup, ResolveFail
 from microos.event._groups.state_machine import GroupChanged, GroupStateMachine
 from microos.event._log import state_machine as event_state_machine
 from microos.event._log.chunk import decode_chunk
-from microos.event._log.state_machine import (
-    ChunkExpired,
-    ChunkRemoved,
-    PublishEvents,
-    PublishResult,
-    ThinChunks,
-)
+from microos.event._log.commands import Command, PublishEvents, PublishResult, ThinChunks
+from microos.event._log.notifications import ChunkExpired, ChunkRemoved
 from microos.event._record import FAILED_GROUP, PARTITIONS, EventRecord, decode_record, key_hash
 from microos.event._topic import DEAD_LETTER_SUFFIX, is_broker_topic, topic_matches
 from microos.raft.composite import ApplyResult
@@ -51,7 +46,7 @@ IDLE_MAX = 5 * SECOND
 This allows for the retry backoff and for a session to expire.
 """
 
-_decode_event_command: Decoder[event_state_machine.Command] = Decoder(event_state_machine.Command)
+_decode_event_command: Decoder[Command] = Decoder(Command)
 _decode_group_command: Decoder[GroupCommand] = Decoder(GroupCommand)
 
 
@@ -185,7 +180,7 @@ class EventChecker:
             self._republished.append((record.metadata[FAILED_GROUP], letter))
             self._sim.sometimes("event.republished")
 
-    def _removed(self, first: int, last: int, cause: event_state_machine.Command) -> None:
+    def _removed(self, first: int, last: int, cause: Command) -> None:
         """Drop a chunk's events, except for those that its replacement has."""
         is_thinning = isinstance(cause, ThinChunks)
         kept: set[int] = set()

@@ -24,13 +24,9 @@ from microos.event._groups.commands import (
 from microos.event._groups.delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._log import state_machine as event_state_machine
 from microos.event._log.chunk import EventChunk, EventFilter
-from microos.event._log.state_machine import (
-    ClosedChunk,
-    EventStateMachine,
-    PublishEvents,
-    PublishResult,
-    SetRetention,
-)
+from microos.event._log.closed import ClosedChunk
+from microos.event._log.commands import PublishEvents, PublishResult, SetRetention
+from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import EventRecord, decode_record
 from microos.raft.state_machine import CommandRejected
 from microos.testing._sim.simulation import MILLISECOND, SECOND, exponential

@@ -8,8 +8,8 @@ import pytest
 
 from microos import Service, Settings
 from microos.event._log.chunk import EventChunk
+from microos.event._log.closed import ClosedChunk
 from microos.event._log.local import EventLog
-from microos.event._log.state_machine import ClosedChunk
 from microos.event._record import PARTITIONS, key_hash
 from tests.support.scenarios.clients import start_client
 from tests.support.simulator.scenario import Cluster, run_cluster

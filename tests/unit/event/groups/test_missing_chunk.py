@@ -6,8 +6,8 @@ import pytest
 
 from microos.errors import UnavailableError
 from microos.event._log.chunk import EventChunk
+from microos.event._log.closed import ClosedChunk
 from microos.event._log.local import EventLog
-from microos.event._log.state_machine import ClosedChunk
 from microos.service._service import Service
 from tests.support.simulator.scenario import Cluster, run_cluster
 

@@ -6,7 +6,8 @@ import msgspec
 
 from microos._base.encoding.codec import encode
 from microos._base.types import Index, SessionId, Term
-from microos.event._log.state_machine import Command, EventStateMachine, PublishEvents, Result
+from microos.event._log.commands import Command, PublishEvents, Result
+from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import EventRecord
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import CommandRejected

@@ -11,13 +11,8 @@ from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import pack_position
 from microos._kernel.consensus.retention import ClockReading
+from microos.event._log.commands import ExpireEvents, PublishEvents, PublishResult, SetRetention
 from microos.event._log.ids import BLOCK_DURATION, WINDOW, IdWindow, IdWindowSnapshot
-from microos.event._log.state_machine import (
-    ExpireEvents,
-    PublishEvents,
-    PublishResult,
-    SetRetention,
-)
 from microos.raft.state_machine import CommandRejected
 from tests.unit.event.log.applied_log import RECORD, Log
 

@@ -11,17 +11,12 @@ from microos import Service
 from microos._base.encoding.codec import encode
 from microos._node.internals import features_of
 from microos.event._log.chunk import EventChunk
+from microos.event._log.closed import ClosedChunk
+from microos.event._log.commands import DiscardChunks, SetRetention, SetShare, ThinChunks
 from microos.event._log.kept import REMOVED_TOPICS_MAX, RemovedTopics, Share
 from microos.event._log.local import EventLog
 from microos.event._log.replication import ChunkInventory
-from microos.event._log.state_machine import (
-    ClosedChunk,
-    DiscardChunks,
-    EventStateMachine,
-    SetRetention,
-    SetShare,
-    ThinChunks,
-)
+from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import FAILED_GROUP
 from microos.raft.state_machine import CommandRejected
 from tests.support.simulator.scenario import Cluster, run_cluster
