@@ -248,7 +248,7 @@ class Exports:
         store = self._events.store
         # A restore changes what positions mean, so one batch mustn't have events from both logs.
         before = await store.search(EventFilter(), limit=0)
-        events, position, has_gap = await self._scan(request, after)
+        events, position, gaps = await self._scan(request, after)
         # A node that is cut off from its cluster would claim forever that nothing has happened.
         # If it lacked the reader's latest period, it would also look as if it had been rolled back.
         is_unsure = position == after or request.period not in (None, *before.periods)
@@ -268,8 +268,10 @@ class Exports:
                 events, position = events[:index], at - 1
                 break
 
+        # A gap counts when the reader passes it, or one that lags would hear of it in every batch.
         # A new reader, which names no cluster, hasn't missed what was gone before it came.
-        has_gap = bool(request.after.cluster_id) and (has_gap or after < log.forgotten <= position)
+        has_gap = any(after < each <= position for each in (*gaps, log.forgotten))
+        has_gap &= bool(request.after.cluster_id)
         offset = CopyOffset(cluster_id, position)
         periods = log.periods if request.topics and log.periods[-1:] != (request.period,) else ()
         return EventBatch(
@@ -285,19 +287,21 @@ class Exports:
 
     async def _scan(
         self, request: EventsRequest, position: int
-    ) -> tuple[list[tuple[int, EventRecord]], int, bool]:
-        """Return the events after a position, where they end, and whether some have expired."""
+    ) -> tuple[list[tuple[int, EventRecord]], int, list[int]]:
+        """Return the events after a position, where they end, and the positions of known gaps."""
         clock = self._kernel.runtime.clock
         deadline = clock.now() + EVENTS_WAIT
         events: list[tuple[int, EventRecord]] = []
         room = request.size_max
-        has_gap = False
+        gaps: list[int] = []
         # Read on past pages with nothing to export, because an empty batch makes the reader pause.
         while request.topics and not events and clock.now() < deadline:
             page = await self._events.store.read(
                 position, EventFilter(request.topics), until=deadline
             )
-            has_gap = has_gap or page.missed > 0 or page.evicted > 0
+            gaps.append(page.missed)
+            if page.evicted:
+                gaps.append(position + 1)
             position = page.position
             for stored in page.events:
                 if request.until is not None and stored.position > request.until:
@@ -307,13 +311,13 @@ class Exports:
                     continue
                 room -= len(stored.record)
                 if events and room < 0:
-                    return events, stored.position - 1, has_gap
+                    return events, stored.position - 1, gaps
                 # Don't reveal the trace's baggage to the other cluster.
                 without_baggage = replace(record, span=record.span[:SPAN_HEADERS_AT])
                 events.append((stored.position, without_baggage))
             if request.until is not None and position >= request.until:
-                return events, request.until, has_gap
-        return events, position, has_gap
+                return events, request.until, gaps
+        return events, position, gaps
 
     def _refusal(self, peer: Identity, name: str) -> str:
         """Return why a topic or pattern can't be read, or an empty string if it can."""

@@ -53,6 +53,16 @@ def suppress_gap() -> Iterator[None]:
             raise
 
 
+class LogStatus(msgspec.Struct, frozen=True, array_like=True):
+    """What the health rules need to know about the log."""
+
+    shares: dict[str, Share] = {}
+    """The groups' shares that are at least half full."""
+    downtimes: tuple[tuple[float, float], ...] = ()
+    """See `RetentionClock.wall_downtimes`. They are only measured once the log has an event, but
+    by default every new leader publishes one."""
+
+
 class EventPage(msgspec.Struct, frozen=True, array_like=True):
     """The events that one read or search returned."""
 
@@ -69,8 +79,8 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
     """The position of the newest event whose loss an operator has accepted."""
     missed: int = 0
     """The newest event on the read's topics that followed its start but has been removed, or 0."""
-    shares: dict[str, Share] = {}
-    """Only set for `ReadEventsRequest.asks_for_shares`."""
+    status: LogStatus | None = None
+    """Only set for `ReadEventsRequest.asks_for_status`."""
     periods: tuple[EventPeriod, ...] = ()
     """Only set for a search with a limit of 0."""
 
@@ -91,8 +101,8 @@ class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
     limit: Annotated[int, msgspec.Meta(ge=0)] = 0
     offset: Annotated[int, msgspec.Meta(ge=0)] = 0
     reverse: bool = False
-    asks_for_shares: bool = False
-    """Whether to run `EventStore.shares` instead."""
+    asks_for_status: bool = False
+    """Whether to run `EventStore.status` instead."""
 
 
 class EventStore(Protocol):
@@ -101,8 +111,8 @@ class EventStore(Protocol):
     async def end(self) -> int:
         """Return the position of the newest event."""
 
-    async def shares(self) -> dict[str, Share]:
-        """Return the groups' shares that are at least half full."""
+    async def status(self) -> LogStatus:
+        """Return what the health rules need to know."""
 
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """Return the next matching events after a position.

@@ -11,7 +11,7 @@ from microos.event._groups.lag import LAG_MAX
 from microos.event._log.kept import share_advice
 from microos.event._store import GAP_ADVICE
 from microos.monitor._findings import Finding, Level, format_names, pluralize
-from microos.monitor._snapshot import DATA_LOSS_WINDOW, ClusterSnapshot
+from microos.monitor._snapshot import ClusterSnapshot
 
 CATCH_UP_TIME = 300.0
 """A group isn't reported while it reduces its backlog fast enough to clear it in these seconds."""
@@ -73,7 +73,7 @@ def _check_losses(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             if group.lost:
                 problem += f"; it has lost {lost}"
         elif group.lost and (
-            not group.consumers or snapshot.time - group.lost_at < DATA_LOSS_WINDOW
+            not group.consumers or snapshot.time - group.lost_at < snapshot.loss_window
         ):
             problem = (
                 f"consumer group {group.name} has lost {lost}, because they expired or a restored "

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from microos._peering.status import PeeringStatus
 from microos.monitor._findings import Finding, format_names
-from microos.monitor._snapshot import DATA_LOSS_WINDOW, ClusterSnapshot
+from microos.monitor._snapshot import ClusterSnapshot
 
 
 def check_peerings(snapshot: ClusterSnapshot) -> Iterator[Finding]:
@@ -89,8 +89,8 @@ def _problems(peering: PeeringStatus, snapshot: ClusterSnapshot) -> Iterator[tup
             "the clusters, or import fewer topics",
         )
 
-    if peering.lost_at and snapshot.time - peering.lost_at < DATA_LOSS_WINDOW:
+    if peering.lost_at and snapshot.time - peering.lost_at < snapshot.loss_window:
         yield (
-            "may have lost events in the last day: some were gone before it could read them",
+            "may have lost events recently: some were gone before it could read them",
             f"publish any lost events again, and lengthen the retention in cluster {name}",
         )

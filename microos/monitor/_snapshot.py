@@ -62,7 +62,7 @@ RECENT_WINDOW = 600.0
 """How far back to look for crashed instances, in seconds."""
 
 DATA_LOSS_WINDOW = 24 * 3600.0
-"""How far back to look for losses of in-memory data, in seconds."""
+"""For how many seconds a loss of keys or events is reported, not counting downtime."""
 
 DEADLINE_MARGIN = 0.05
 """Seconds added to the timeout of a snapshot's queries, so that they can return partial results."""
@@ -168,6 +168,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The buckets in `durable` that this node's settings assign to an external engine."""
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
+    loss_window: float = DATA_LOSS_WINDOW
+    """The age in seconds up to which a loss is recent, which includes the downtime since."""
     replaced_history: ReplacedHistory | None = None
     reachability: dict[str, ReachabilityReport] = {}
     """The reachability test results of each node that reported them in time, keyed by node name."""
@@ -266,6 +268,7 @@ class _SnapshotReader:
         self._earlier = earlier
         self._started_at = self._clock.wall()
         self._responded_at = self._started_at
+        self._loss_window = DATA_LOSS_WINDOW
         self._deadline = self._clock.now() + timeout + DEADLINE_MARGIN
         self._reports: dict[str, UsageAndSymptoms] = {}
         self._fields: dict[str, Any] = {}
@@ -309,7 +312,12 @@ class _SnapshotReader:
             self._fields["calls"] = await self._kernel.runtime.work(lambda: recent_calls(history))
 
     async def _read_groups(self) -> None:
-        self._fields["event_shares"] = await self._node.events.store.shares()
+        status = await self._node.events.store.status()
+        self._fields["event_shares"] = status.shares
+        # Nobody has seen the finding while the cluster was down, as it may be over a weekend.
+        for ended_at, seconds in status.downtimes:
+            if ended_at > self._started_at - self._loss_window:
+                self._loss_window += seconds
         # Hiding the groups whose topics the caller can't read would give a false all-clear.
         groups = tuple(await self._node.events.all_groups())
         self._fields["groups"] = groups
@@ -398,6 +406,7 @@ class _SnapshotReader:
             member_crashes=node.member_crashes.since(self._started_at - RECENT_WINDOW),
             changing=frozenset(each.name for each in members if _is_changing(each, self._clock)),
             loss=self._recent_loss(),
+            loss_window=self._loss_window,
             replaced_history=node.inventory.state_machine.replaced,
             unknown=dict(sorted(self._unknown.items())),
             outages=outages,
@@ -484,7 +493,7 @@ class _SnapshotReader:
 
     def _recent_loss(self) -> DataLoss | None:
         loss = self._node.kv.last_loss()
-        if loss is not None and self._started_at - loss.time < DATA_LOSS_WINDOW:
+        if loss is not None and self._started_at - loss.time < self._loss_window:
             return loss
         return None
 

@@ -166,6 +166,15 @@ class RetentionClock(msgspec.Struct, array_like=True):
         if len(self.downtimes) > DOWNTIMES_MAX:
             self.downtimes.remove(min(self.downtimes[:-1], key=lambda each: each[1]))
 
+    def wall_downtimes(self) -> tuple[tuple[float, float], ...]:
+        """Return the Unix time at which each downtime ended, and its length, newest first."""
+        found = []
+        offset = self.wall_offset + self.downtime
+        for stopped_at, seconds in reversed(self.downtimes):
+            found.append((stopped_at + offset, seconds))
+            offset -= seconds
+        return tuple(found)
+
     def cutoff(self, age: float) -> float:
         """Return the latest stamp that is at least `age` seconds old."""
         cutoff = self.time - age

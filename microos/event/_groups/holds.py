@@ -14,8 +14,8 @@ happens when that is full:
 Whatever the state, a claim is only firm if rejecting new events would stop its growth. The platform
 and other groups' dead letters are never rejected, so the claims on those are loose.
 
-The week is measured in *running time*, which leaves out downtime. Log time does so too, but a
-restore moves that forward to the backup's, which would end every hold at once.
+The week is measured in *running time*, which leaves out downtime and suspensions. Log time counts
+suspensions, and a restore moves it forward to the backup's, which would end every hold at once.
 """
 
 from bisect import bisect_left, bisect_right
@@ -42,6 +42,13 @@ from microos.raft.entry import CommandStamp
 
 _FAILED_GROUP_BYTES = FAILED_GROUP.encode()
 
+SILENCE_MAX = 900 * 1_000_000
+"""Microseconds of log time between two commands, beyond which they don't count as running time.
+
+While a hold may end, the leader sends a command every `CHECK_INTERVAL`. A longer silence means that
+it was suspended or had no quorum, and then no consumer could have joined either.
+"""
+
 
 class RunningClock(msgspec.Struct, array_like=True):
     """Measures running time, from the first command of format 7 on."""
@@ -53,8 +60,9 @@ class RunningClock(msgspec.Struct, array_like=True):
     """In microseconds."""
 
     def advance(self, stamp: CommandStamp) -> None:
-        if stamp.epoch == self.epoch:
-            self.time += max(0, stamp.time - self.log_time)
+        step = stamp.time - self.log_time
+        if stamp.epoch == self.epoch and 0 < step <= SILENCE_MAX:
+            self.time += step
         self.epoch = stamp.epoch
         self.log_time = stamp.time
 

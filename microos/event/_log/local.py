@@ -32,7 +32,6 @@ from microos.event._log.chunk import EventChunk, EventFilter, decode_chunk
 from microos.event._log.chunk_store import ChunkStore
 from microos.event._log.closed import ClosedChunk
 from microos.event._log.commands import DiscardChunks, ExpireEvents
-from microos.event._log.kept import Share
 from microos.event._log.loss_report import describe_chunk
 from microos.event._log.notifications import (
     ChunkExpired,
@@ -45,7 +44,7 @@ from microos.event._log.remote import RemoteLog
 from microos.event._log.replication import ChunkReplication
 from microos.event._log.state_machine import CHUNKS_PER_RETENTION, EventStateMachine
 from microos.event._record import StoredEvent
-from microos.event._store import GAP, GAP_ADVICE, READ, EventPage, ReadEventsRequest
+from microos.event._store import GAP, GAP_ADVICE, READ, EventPage, LogStatus, ReadEventsRequest
 from microos.gossip.members import listed_members
 from microos.raft.composite import StateMachineRestored
 from microos.raft.quorum import failure_tolerance
@@ -203,11 +202,13 @@ class EventLog:
         """See `EventStore`."""
         return self.state_machine.last if self._kernel.log.is_local else await self._remote.end()
 
-    async def shares(self) -> dict[str, Share]:
+    async def status(self) -> LogStatus:
         """See `EventStore`."""
         if not self._kernel.log.is_local:
-            return await self._remote.shares()
-        return dict(self.state_machine.shares)
+            return await self._remote.status()
+        clock = self.state_machine.clock
+        downtimes = () if clock is None else clock.wall_downtimes()
+        return LogStatus(dict(self.state_machine.shares), downtimes)
 
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""
@@ -375,8 +376,8 @@ class EventLog:
             page = await self._read_locally(request.after, event_filter, until)
         elif not self._kernel.log.is_local:
             page = None
-        elif request.asks_for_shares:
-            page = EventPage((), 0, shares=await self.shares())
+        elif request.asks_for_status:
+            page = EventPage((), 0, status=await self.status())
         else:
             page = await self.search(
                 event_filter, limit=request.limit, offset=request.offset, reverse=request.reverse

@@ -11,8 +11,7 @@ from microos._kernel.consensus.ask_member.failover import MemberAsker, is_verdic
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, NoQuorumError
 from microos.event._log.chunk import EventFilter
-from microos.event._log.kept import Share
-from microos.event._store import GAP, READ, READ_WAIT, EventPage, ReadEventsRequest
+from microos.event._store import GAP, READ, READ_WAIT, EventPage, LogStatus, ReadEventsRequest
 from microos.rpc.messages import LONG_POLL
 
 RESPONSE_TIMEOUT = 60.0
@@ -38,9 +37,10 @@ class RemoteLog:
         """See `EventStore`."""
         return (await self.search(EventFilter(), limit=0)).position
 
-    async def shares(self) -> dict[str, Share]:
+    async def status(self) -> LogStatus:
         """See `EventStore`."""
-        return (await self._request(ReadEventsRequest(EventFilter(), asks_for_shares=True))).shares
+        page = await self._request(ReadEventsRequest(EventFilter(), asks_for_status=True))
+        return page.status or LogStatus()
 
     async def read(self, after: int, event_filter: EventFilter, *, until: float) -> EventPage:
         """See `EventStore`."""

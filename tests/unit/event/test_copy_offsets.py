@@ -158,3 +158,30 @@ def test_events_that_the_provider_has_given_up_are_reported(seed: int) -> None:
         assert eu.logged("peering.events_lost")
 
     scenario()
+
+
+@pytest.mark.slow
+def test_an_importer_that_lags_hears_of_a_gap_only_once(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos._base.limits.EVENTS_PER_CHUNK", 1)
+    monkeypatch.setattr("microos._peering.copier.LOSS_LOG_INTERVAL", 0.0)
+
+    @clusters({"eu": (1,), "us": (1,)}, seed=seed, backend="trio")
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", topics=["order.*"])
+        await trio.sleep(2)
+        await eu.ask(0, "peering.remove", name="us")
+        await publish(us, *range(6))
+        lost = (await us[0].events.search("order.placed"))[4]
+        command = DiscardChunks((lost.position,))
+        await features_of(us[0]).kernel.log.execute(EventStateMachine, command, timeout=5)
+
+        await world.peer("eu", "us", topics=["order.*"])
+        await trio.sleep(3)
+
+        assert [each.value for each in await eu[0].events.search("order.placed")] == [0, 1, 2, 3, 5]
+        assert len(eu.logged("peering.events_lost")) == 1
+
+    scenario()

@@ -283,6 +283,68 @@ def test_a_forgotten_group_is_named_and_stops_holding_after_a_week(
 
 
 @pytest.mark.guarantee("durable-events", "Retention")
+@pytest.mark.slow
+def test_a_suspension_does_not_count_toward_the_week_of_a_group() -> None:
+    mailer = Handler("mailer")
+
+    async def scenario(cluster: Cluster) -> None:
+        await retire(cluster)
+        await publish(cluster[0], [0])
+
+        cluster.pause(0, 8 * DAY)
+        await cluster.sleep(8 * DAY + 30.0)
+
+        await redeploy(cluster, 0, mailer)
+        await cluster.sleep(3.0)
+        assert mailer.handled == [0]
+
+    run_cluster(scenario, 1, services=lambda _: [mailer.service], within=9 * DAY)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reader", [0, 1], ids=["member", "client"])
+def test_downtime_does_not_count_toward_the_time_for_which_a_loss_is_reported(
+    reader: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("microos.monitor._snapshot.DATA_LOSS_WINDOW", 120.0)
+    auditor = Handler("auditor", "order.placed.dlq")
+
+    async def losses(node: microos.Node) -> set[str]:
+        return {each.check for each in await node.monitor.findings()} & {"data_loss", "events_lost"}
+
+    async def scenario(cluster: Cluster) -> None:
+        await retire(cluster, size=400 * KB)
+        await publish(cluster[0], range(15), "order.placed.dlq", 10 * KB)
+        await cluster[0].kv.bucket("carts", int).put("ann", 1)
+        await cluster.sleep(28.0)
+        cluster.crash(0)
+        cluster.deploy(0, auditor.service)
+        await cluster.open(0)
+        await cluster.sleep(20.0)
+        assert await losses(cluster[0]) == {"data_loss", "events_lost"}
+
+        await cluster.stop(0)
+        for number in range(2):
+            cluster.shift_wall_clock(number, 3 * DAY)
+        await cluster.open(0)
+        await cluster.open(1, client=True)
+        await cluster.sleep(10.0)
+        assert await losses(cluster[reader]) == {"data_loss", "events_lost"}
+
+        await cluster.sleep(120.0)
+        assert not await losses(cluster[reader])
+
+    run_cluster(
+        scenario,
+        2,
+        first=1,
+        seeds=1,
+        services=lambda n: [] if n else [auditor.service],
+        platform_events=True,
+    )
+
+
+@pytest.mark.guarantee("durable-events", "Retention")
 @pytest.mark.parametrize("reader", [0, 1], ids=["member", "client"])
 def test_a_subscription_is_told_when_it_has_missed_events(reader: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -28,7 +28,7 @@ from microos.event._groups.commands import (
 )
 from microos.event._groups.holds import Claim
 from microos.event._groups.scheduler import DeadLetter
-from microos.event._groups.state_machine import STANDBY_CHECKS, GroupStateMachine
+from microos.event._groups.state_machine import CHECK_INTERVAL, STANDBY_CHECKS, GroupStateMachine
 from microos.event._record import (
     BROKER_POSITIONS,
     FAILED_GROUP,
@@ -90,7 +90,13 @@ class Groups:
         self.apply(CommitOffsets("g", 1, self._commits, progress, dead_letters=letters))
 
     def wait(self, days: float) -> None:
-        self.time += int(days * DAY)
+        """Let the cluster run, with the leader's regular checks."""
+        end = self.time + int(days * DAY)
+        interval = int(CHECK_INTERVAL * 1_000_000)
+        for time in range(self.time + interval, end, interval):
+            stamp = CommandStamp(self.epoch, Index(1), Term(1), time)
+            self.state.execute(CheckHolds(), SessionId(1), stamp, [])
+        self.time = end
         self.apply(CheckHolds())
 
     def claim(self, stored: StoredEvent) -> Claim:
@@ -148,7 +154,8 @@ def test_a_hold_ends_after_a_week_of_running_time_and_spares_the_dead_letters() 
 
     groups.wait(days=6)
     groups.epoch += 1  # A restore moves log time forward.
-    groups.wait(days=100)
+    groups.time += 100 * DAY
+    groups.wait(days=0)
     assert (groups.claim(event(3)), groups.claim(letter)) == (Claim.FIRM, Claim.FIRM)
 
     groups.wait(days=1)
@@ -163,11 +170,11 @@ def test_the_week_of_a_group_from_an_older_format_begins_with_the_upgrade() -> N
     groups.join("a", end=None)
     groups.leave()
 
-    groups.wait(days=100)
+    groups.time += 100 * DAY
     groups.wait(days=6)
     assert groups.claim(event(1)) is Claim.LOOSE
 
-    groups.wait(days=1)
+    groups.wait(days=1.01)  # The clock has started with the first check.
     assert groups.claim(event(1)) is Claim.NONE
 
 
@@ -252,12 +259,12 @@ def test_a_release_that_stands_by_holds_its_topics_until_it_is_rolled_back() -> 
     for _ in range(2 * STANDBY_CHECKS):
         with pytest.raises(ConflictError):
             groups.join("a", "b", consumer=2, position=5, end=5)
-        groups.wait(days=0.01)
+        groups.wait(days=0.005)
     groups.commit(10)
     assert groups.claimed(event(4, "b"), event(6, "b"), event(7, "a")) == [6]
 
     for _ in range(STANDBY_CHECKS):
-        groups.wait(days=0.01)
+        groups.wait(days=0.005)
     assert groups.claimed(event(6, "b")) == []
 
 

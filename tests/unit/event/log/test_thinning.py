@@ -6,10 +6,13 @@ from typing import Any
 
 import msgspec
 import pytest
+import trio
 
 from microos import Service
 from microos._base.encoding.codec import encode
 from microos._node.internals import features_of
+from microos.event._groups.commands import JoinGroup
+from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventChunk
 from microos.event._log.closed import ClosedChunk
 from microos.event._log.commands import DiscardChunks, SetRetention, SetShare, ThinChunks
@@ -18,6 +21,7 @@ from microos.event._log.local import EventLog
 from microos.event._log.replication import ChunkInventory
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import FAILED_GROUP
+from microos.event._retention.thinning import ChunkThinner
 from microos.raft.state_machine import CommandRejected
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.unit.event.log.applied_log import Log
@@ -212,5 +216,38 @@ def test_an_unreadable_chunk_stays_and_does_not_stall_the_others() -> None:
         await disk.rename("misplaced", oldest.file)
         await cluster.sleep(70.0)
         assert [each.value for each in await cluster[0].events.search("**")] == [0, 1, 2]
+
+    run(scenario)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("group", ["stats", "mailer"], ids=["new group", "added topic"])
+def test_a_group_that_comes_to_need_events_during_their_scan_keeps_them(
+    group: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = ChunkThinner._commit
+    has_scanned, has_joined = trio.Event(), trio.Event()
+
+    async def commit_late(thinner: ChunkThinner, run: Any, epoch: int) -> None:
+        if "page.viewed" in run.removed:
+            has_scanned.set()
+            await has_joined.wait()
+        await commit(thinner, run, epoch)
+
+    monkeypatch.setattr(ChunkThinner, "_commit", commit_late)
+
+    async def scenario(cluster: Cluster) -> None:
+        log = await leave_backlog(cluster)
+        await has_scanned.wait()
+
+        patterns = ("order.placed", "page.viewed")
+        end = log.state_machine.last
+        join = JoinGroup(group, 1, 0, patterns=patterns, service="mailer", end=end)
+        await features_of(cluster[0]).kernel.log.execute(GroupStateMachine, join, timeout=5)
+        has_joined.set()
+        await cluster.sleep(30.0)
+
+        assert log.state_machine.thinned == log.state_machine.expired >= end
+        assert [each.value for each in await cluster[0].events.search("page.viewed")] == [0, 1, 2]
 
     run(scenario)
