@@ -87,10 +87,12 @@ class Buckets:
             evict=evict,
         )
 
-    def internal(self, name: str, type: type[T], ttl: float | None = None) -> Bucket[T]:
+    def internal(
+        self, name: str, type: type[T], ttl: float | None = None, *, evict: bool = False
+    ) -> Bucket[T]:
         """Return one of the platform's own buckets, which applications can't open. Threads: any."""
         options = BucketOptions(name, type, ttl, "quorum", self.timeout)
-        return self._ring_bucket(InternalBucket, options, evict=False)
+        return self._ring_bucket(InternalBucket, options, evict=evict)
 
     def markers_of(self, name: str) -> BucketMarkers:
         """Return the markers of the engine that the settings put a bucket on, for a move."""

@@ -67,6 +67,9 @@ ran out of memory may each have rejected different writes, so the union of their
 larger than the limit.
 """
 
+INTERNAL_PREFIX = b"microos."
+"""The start of the names in microos's internal buckets."""
+
 SECOND_CHANCES_MAX = 10_000
 """How many values one eviction may pass over, which bounds it to some milliseconds."""
 
@@ -103,6 +106,8 @@ class EntryStore:
         """The names of all live values, excluding tombstones."""
         self._evictable: OrderedDict[bytes, int] = OrderedDict()
         """The slot of each evictable value by name, least recently used first."""
+        self._internal_evictable = 0
+        """How many of those are in microos's internal buckets."""
         self._peeked: OrderedSet[bytes] = OrderedSet()
         """The evictable values that `peek` has returned, and that are yet to be marked as used."""
         self.evicted = 0
@@ -130,9 +135,8 @@ class EntryStore:
     @property
     def has_application_data(self) -> bool:
         """Whether the store holds any non-evictable value outside microos's internal buckets."""
-        # Internal names start with "microos.", and "/" is the character that follows ".".
-        internal = self._names.bisect_left(b"microos/") - self._names.bisect_left(b"microos.")
-        return bool(len(self._names) > len(self._evictable) + internal)
+        values = len(self._names) - self.count_values(INTERNAL_PREFIX)
+        return values > len(self._evictable) - self._internal_evictable
 
     # Reading.
 
@@ -295,6 +299,7 @@ class EntryStore:
             self.tombstones[slot] = self.tombstones.get(slot, 0) + 1
         if is_evictable(entry):
             self._evictable[name] = slot
+            self._internal_evictable += name.startswith(INTERNAL_PREFIX)
         expiry_ms = expiry_of(entry)
         if expiry_ms != 0:  # An entry without a TTL needs no timer.
             self._expiries.add((slot, name), expiry_ms / 1000.0)
@@ -393,6 +398,7 @@ class EntryStore:
                 del self.tombstones[slot]
         if is_evictable(entry):
             self._evictable.pop(name, None)
+            self._internal_evictable -= name.startswith(INTERNAL_PREFIX)
         expiry_ms = expiry_of(entry)
         if expiry_ms:
             self._expiries.remove((slot, name), expiry_ms / 1000.0)
@@ -425,6 +431,9 @@ class EntryStore:
         assert tombstones == self.tombstones
         assert sorted(names) == list(self._names)
         assert evictable == dict(self._evictable)
+        assert self._internal_evictable == sum(
+            each.startswith(INTERNAL_PREFIX) for each in evictable
+        )
         # A slot that has been emptied may keep a digest of 0, so the keys needn't be equal.
         assert all(digests.get(slot, 0) == digest for slot, digest in self._digests.items())
         assert digests.keys() <= self._digests.keys()

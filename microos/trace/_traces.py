@@ -168,7 +168,9 @@ class Traces(Handle):
         self._recorder.service = service
 
         self._ttl = kernel.settings.trace.ttl
-        self._bucket = buckets.internal(BUCKET, list[Span], self._ttl)
+        # An hour of errors in eight workers leaves more tracebacks than the store can hold. If they
+        # stayed, the incident would go on to reject the application's own writes, such as logins.
+        self._bucket = buckets.internal(BUCKET, list[Span], self._ttl, evict=True)
         """The stored traces."""
         self._index = TraceIndex()
         self._seed = seed_of(BUCKET)

@@ -226,6 +226,22 @@ def test_memory_pressure_evicts_the_least_recently_used_value() -> None:
     store.check()
 
 
+def test_only_the_applications_values_that_cannot_be_evicted_are_its_data() -> None:
+    store = EntryStore(1 << 20)
+    store.apply(0, name_of("microos.traces", b"a"), value(1, b"", flags=EVICTABLE))
+    store.apply(0, name_of("microos.metrics", b"a"), value(1, b""))
+    store.apply(0, name_of("cache", b"a"), value(1, b"", flags=EVICTABLE))
+    assert not store.has_application_data
+
+    store.apply(0, name_of("sessions", b"a"), value(1, b""))
+    assert store.has_application_data
+
+    store.forget(0, name_of("sessions", b"a"))
+    store.forget(0, name_of("microos.traces", b"a"))
+    assert not store.has_application_data
+    store.check()
+
+
 def test_old_tombstones_are_those_below_a_version() -> None:
     store = EntryStore(1 << 20)
     for n in range(5):

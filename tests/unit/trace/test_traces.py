@@ -219,6 +219,34 @@ def test_callers_never_wait_while_traces_cannot_be_stored() -> None:
     run_cluster(scenario, 5, services=shop, settings=settings)
 
 
+def test_stored_traces_give_way_to_the_keys_of_the_application() -> None:
+    memory = 1 << 20
+    settings = Settings.local(trace={"sample": 1.0, "rate": 100}, kv={"memory": memory})
+    service = Service("shop")
+
+    @service.rpc
+    async def report() -> None:
+        with microos.span("query", **{f"field_{number}": "x" * 200 for number in range(16)}):
+            pass
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        for _ in range(300):
+            await node.call(report)
+            await trio.sleep(0.05)
+        await trio.sleep(5.0)
+        assert node.kv.statistics().bytes_kept > memory // 2
+
+        sessions = {f"user-{number}": bytes(10_000) for number in range(60)}
+        for user, session in sessions.items():
+            await node.kv.bucket("sessions", bytes).put(user, session)
+
+        assert await node.kv.bucket("sessions", bytes).get_many(sessions) == sessions
+
+    run_cluster(scenario, 3, services=lambda _: [service], settings=settings)
+
+
 def test_search_selects_and_returns_the_newest_first() -> None:
     service = Service("shop")
 
