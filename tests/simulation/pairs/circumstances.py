@@ -102,6 +102,8 @@ OLD_LIMITS = {
     "microos._base.limits.EVENT_GROUPS_MAX": 8,
     "microos._base.limits.SERIES_MAX": 12,
     "microos._base.telemetry.durations.SERIES_MAX": 12,
+    # A month of gossip takes too long to simulate, so a suspension stands in for it.
+    "microos.event._groups.holds.SILENCE_MAX": inf,
     # A few members then hold changes back as a hundred do. A much longer delay would hide faults,
     # because a new process would get the members and their services in a single notification.
     "microos._kernel.membership.directory.THROTTLE_ABOVE": 0,
