@@ -23,6 +23,12 @@ LONG = 50 * DAY
 CLIENT = 1
 
 
+@pytest.fixture(autouse=True)
+def count_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a pause stand for weeks of running time, which would take too long to simulate."""
+    monkeypatch.setattr("microos.event._groups.holds.SILENCE_MAX", LONG * 1e6)
+
+
 async def start(cluster: Cluster, group: Group) -> None:
     cluster.deploy(CLIENT, group.service(CLIENT))
     await cluster.open(CLIENT, client=True)
