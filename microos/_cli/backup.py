@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 from microos._base.process.platform import sync_file
 from microos._cli.derived import custom
 from microos._cli.signals import signal_handlers
-from microos._cli.target import CommandTarget, click
+from microos._cli.target import CommandTarget, click, confirm
 from microos.errors import IncompleteBackupError, StorageError
 
 RESTORE_TIMEOUT = 30.0
@@ -86,9 +86,18 @@ def _open_private(path: str, flags: int) -> int:
 
 @custom("restore")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-def restore(target: CommandTarget, file: Path, **options: Any) -> None:
+@click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
+def restore(target: CommandTarget, file: Path, yes: bool, **options: Any) -> None:
     data = file.read_bytes()
-    with target._replace(timeout=max(target.timeout, RESTORE_TIMEOUT)).client() as client:
-        result = client.upload("restore", data, **options)
+
+    def upload(*, is_preview: bool) -> Any:
+        with target._replace(timeout=max(target.timeout, RESTORE_TIMEOUT)).client() as client:
+            return client.upload("restore", data, is_preview=is_preview, **options)
+
+    if not yes:
+        # Only a node can decrypt the file, and so tell what it lacks.
+        lacks = upload(is_preview=True).get("notices", ())
+        confirm(", and ".join(["the cluster's current data will be overwritten", *lacks]))
+    result = upload(is_preview=False)
     text = "\n".join([f"restored from {file}", *result.get("notices", ())])
     target.show({"file": str(file), "bytes": len(data), **result}, text)

@@ -108,6 +108,7 @@ def _incomplete_error(data: bytes, lacks: tuple[str, ...]) -> IncompleteBackupEr
 async def _from_own_log(features: Features, request: BackupRequest) -> Backup:
     kernel = features.kernel
     deadline = kernel.runtime.clock.now() + request.timeout
+    began_at = kernel.runtime.clock.wall()
     group = await kernel.log.wait_member(deadline)
     if not request.stale:
         await kernel.log.member_barrier(deadline)
@@ -133,7 +134,8 @@ async def _from_own_log(features: Features, request: BackupRequest) -> Backup:
         room = max(0, limits.SNAPSHOT_MAX - used)
         copied = await copy_events(log, events, groups, everything=request.all_events, room=room)
     chunks += copies.snapshot_only([events.number])
-    return await _encode(features, epoch, mark, chunks, copied)
+    complete_until = 0.0 if request.stale or copied.missing else began_at
+    return await _encode(features, epoch, mark, chunks, copied, complete_until)
 
 
 async def serve_backup(features: Features, call: IncomingCall) -> bytes:
@@ -237,11 +239,14 @@ async def _encode(
     mark: SnapshotMark,
     chunks: list[bytes],
     copied: CopiedEvents,
+    complete_until: float = 0.0,
 ) -> Backup:
     kernel = features.kernel
     files, lacks = copied.files, tuple(copied.lacks)
     cluster_id = kernel.local.cluster_id.hex()
-    header = BackupHeader(epoch, len(chunks), FORMAT, cluster_id, lacks, copied.missing)
+    header = BackupHeader(
+        epoch, len(chunks), FORMAT, cluster_id, lacks, copied.missing, complete_until
+    )
     nonce = b"" if kernel.keyring is None else kernel.runtime.entropy(12)
     # Encoding and encrypting a large backup would block the event loop.
     work = partial(encode_backup, BackupFile(mark, header, chunks, files), kernel.keyring, nonce)

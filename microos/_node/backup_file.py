@@ -81,6 +81,8 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """What an incomplete backup lacks, and why. Format 6 and earlier don't record it."""
     missing: dict[str, Annotated[int, msgspec.Meta(ge=1)]] = {}
     """For each group whose unfinished events the file lacks, at least how many."""
+    complete_until: float = 0.0
+    """The Unix time up to which it has all dead letters, or 0 if unknown, as in format 6."""
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):

@@ -13,20 +13,22 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.security.audit import AuditRecord
 from microos._base.security.keyring import DecryptionError
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import Index, NodeId
+from microos._base.types import Index, NodeId, pack_position
 from microos._kernel.consensus.feed.protocol import FREE_SPACE
 from microos._kernel.kernel import Kernel
 from microos._kernel.storage.files import without_advice
 from microos._node.backup_file import BackupFile, decode_backup, describe_missing, empty_state
 from microos._peering.state_machine import Peering, PeeringStateMachine
+from microos.auth._state_machine import AuthStateMachine
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -37,7 +39,14 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.event._groups.commands import EventOperator
 from microos.event._groups.group import GroupLoss
+from microos.event._groups.restored import (
+    Subscription,
+    has_grown,
+    keep_subscriptions,
+    subscriptions_of,
+)
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import EventStateMachine
@@ -69,7 +78,24 @@ FREE_SPACE_TIMEOUT = 1.0
 
 RETRY_DELAY = 0.5
 
+_KAFKA_OFFSETS = (
+    "Kafka's offsets, so no group repeats the events that it has handled since the backup (to redo "
+    "what the restore undoes, stop the consumers and reset their offsets in Kafka to that time)"
+)
+
 _decode_float: Decoder[float] = Decoder(float)
+
+
+class _SubscriptionsGrewError(Exception):
+    """A group or a topic was added during the upload, so the upload lacks it."""
+
+
+async def preview(
+    features: Features, data: bytes, *, allow_unauthenticated: bool, timeout: float
+) -> tuple[str, ...]:
+    """Return what `restore` would, without changing anything."""
+    deadline = features.kernel.runtime.clock.now() + timeout
+    return (await _plan(features, data, allow_unauthenticated, deadline)).lacks
 
 
 async def restore(
@@ -79,23 +105,65 @@ async def restore(
     kernel = features.kernel
     clock = kernel.runtime.clock
     deadline = clock.now() + timeout
+    ends_epoch = 0
+    while True:
+        plan = await _plan(features, data, allow_unauthenticated, deadline)
+        # Starting over must not turn the loser of two overlapping restores into a later one.
+        ends_epoch = ends_epoch or plan.ends_epoch
+        await kernel.log.require_data_dirs("the backup's data", deadline - clock.now())
+        restorer = _Restorer(features, plan, ends_epoch, deadline)
+        try:
+            await restorer.run()
+            break
+        except _SubscriptionsGrewError:
+            deadline = restorer.deadline
+    if plan.lacks:
+        log_event(kernel.telemetry.emit, "warning", "node.restore_incomplete", lacks=plan.lacks)
+
+    # The restore has happened. Waiting for the election that follows it only spares the caller's
+    # next request from doing so.
+    with suppress(MicroosError):
+        await kernel.log.barrier(timeout=deadline - clock.now())
+    return plan.lacks
+
+
+class _Plan(NamedTuple):
+    """A backup that has been adapted to this cluster."""
+
+    ends_epoch: int
+    subscriptions: dict[str, Subscription]
+    """Those that the cluster had at the time."""
+    numbers: tuple[int, ...]
+    """The state machines to replace."""
+    upload: bytes
+    """The encoded `Replacement`."""
+    lacks: tuple[str, ...]
+
+
+async def _plan(
+    features: Features, data: bytes, allow_unauthenticated: bool, deadline: float
+) -> _Plan:
+    kernel = features.kernel
+    clock = kernel.runtime.clock
     try:
         decode = partial(decode_backup, data, kernel.keyring, allow_unauthenticated)
         file: BackupFile = await kernel.runtime.work(decode)
 
         await kernel.log.barrier(timeout=deadline - clock.now())
         ends_epoch = (await kernel.log.wait_joined(deadline)).state_machines.epoch
+        source = file.header.cluster_id or _guess_cluster_id(kernel, file)
         adapt = partial(
             _adapt,
             file,
-            # New fencing tokens must also exceed those of the cluster that was backed up.
-            epoch=max(ends_epoch, file.header.epoch) + 1,
-            source=file.header.cluster_id or _guess_cluster_id(kernel, file),
+            ends_epoch=ends_epoch,
+            source=source,
+            is_own=source == kernel.local.cluster_id.hex(),
             running=dict(features.peering.state_machine.peerings),
+            subscriptions=_subscriptions(features),
             own_log=await _own_log(features, file, deadline),
-            now=clock.wall(),
+            by=EventOperator(clock.wall(), kernel.access.actor(), kernel.name),
         )
-        numbers, groups, upload = await kernel.runtime.work(adapt)
+        plan: _Plan = await kernel.runtime.work(adapt)
     except (StorageError, RemoteProtocolError) as error:
         # The snapshot decoder's own advice is meant for a member's snapshots.
         is_corrupt = error.reason == "damaged"
@@ -106,20 +174,13 @@ async def restore(
             f"the backup cannot be restored; nothing was changed: {problem}",
             reason="unauthenticated" if isinstance(error, DecryptionError) else "bad_request",
         ) from error
-    lacks = describe_missing(numbers) if file.header.lacks is None else file.header.lacks
-    lacks += _describe_event_gaps(features, groups)
-    del file, decode, adapt
+    if features.event_parts.broker is not None:
+        return plan._replace(lacks=(*plan.lacks, _KAFKA_OFFSETS))
+    return plan
 
-    await kernel.log.require_data_dirs("the backup's data", deadline - clock.now())
-    await _Restorer(kernel, upload, numbers, ends_epoch, deadline).run()
-    if lacks:
-        log_event(kernel.telemetry.emit, "warning", "node.restore_incomplete", lacks=lacks)
 
-    # The restore has happened. Waiting for the election that follows it only spares the caller's
-    # next request from doing so.
-    with suppress(MicroosError):
-        await kernel.log.barrier(timeout=deadline - clock.now())
-    return lacks
+def _subscriptions(features: Features) -> dict[str, Subscription]:
+    return subscriptions_of(features.event_parts.consumer_groups.state_machine)
 
 
 def _guess_cluster_id(kernel: Kernel, file: BackupFile) -> str:
@@ -137,54 +198,37 @@ async def _own_log(features: Features, file: BackupFile, deadline: float) -> Eve
         return await features.event_parts.store.search(EventFilter(), limit=0)
 
 
-def _describe_event_gaps(features: Features, restored: set[str] | None) -> tuple[str, ...]:
-    """Describe what this cluster's handlers may miss, although the file has all that it can.
-
-    Args:
-        restored: The names of the backup's groups, or None if the cluster keeps its own.
-    """
-    gaps = []
-    if features.event_parts.broker is not None:
-        gaps.append(
-            "Kafka's events and offsets, so no group handles those events again (to repeat what "
-            "the restore has undone, stop the consumers and reset their offsets in Kafka to the "
-            "time of the backup; the dead letters since then are only in Kafka's TOPIC.dlq)"
-        )
-    # A consumer that is running creates its group again at once.
-    idle = [each.name for each in features.event_parts.failures.summarize(0) if not each.consumers]
-    if restored is not None and (deleted := sorted(set(idle) - restored)):
-        gaps.append(
-            f"the consumer groups {', '.join(deleted)}, which have been deleted (start their "
-            'consumers now, because one with start="latest" skips what is published until then)'
-        )
-    return tuple(gaps)
-
-
 def _adapt(
     file: BackupFile,
     *,
-    epoch: int,
+    ends_epoch: int,
     source: str,
+    is_own: bool,
     running: dict[str, Peering],
+    subscriptions: dict[str, Subscription],
     own_log: EventPage | None,
-    now: float,
-) -> tuple[tuple[int, ...], set[str] | None, bytes]:
-    """Return a backup's state machine numbers, its groups if any, and its encoded `Replacement`.
+    by: EventOperator,
+) -> _Plan:
+    """Change a backup's state to what this cluster is to have after the restore.
 
     Args:
-        epoch: The epoch that the restore begins.
+        ends_epoch: This cluster's epoch.
         source: The ID of the cluster that was backed up.
-        running: The peerings that this cluster has now.
+        is_own: Whether that is this cluster.
+        running, subscriptions: The peerings and the groups that this cluster has now.
         own_log: The result of `_own_log`.
-        now: The Unix time.
+        by: Who restores the backup, and when.
 
     Raises:
         RemoteProtocolError: If the state can't be loaded.
     """
     mark = file.mark
+    # New fencing tokens must also exceed those of the cluster that was backed up.
+    epoch = max(ends_epoch, file.header.epoch) + 1
     copies = empty_state()
     state = CompositeStateMachine(epoch, copies)
     numbers = state.replace(file.chunks)
+    lacks = describe_missing(numbers) if file.header.lacks is None else file.header.lacks
     (events,) = [copy for copy in copies if isinstance(copy, EventStateMachine)]
     # Replacing our log with an incomplete copy would erase the very events that the copy lacks. But
     # the backup's offsets only apply to the log that it was taken from, and would skip the events
@@ -201,15 +245,28 @@ def _adapt(
     if keeps_log:
         numbers = tuple([each for each in numbers if each != events.number])
 
-    groups = None
     for copy in copies:
         if isinstance(copy, PeeringStateMachine):
             copy.pause_all_except(running)
         elif isinstance(copy, GroupStateMachine) and copy.number in numbers:
-            groups = set(copy.groups)
             for name, group in copy.groups.items():
                 if not keeps_log and (count := file.header.missing.get(name)):
-                    group.loss = GroupLoss(group.loss.count + count, now)
+                    group.loss = GroupLoss(group.loss.count + count, by.time)
+            if left_out := keep_subscriptions(
+                copy, events, subscriptions, is_own_backup=is_own, keeps_log=keeps_log
+            ):
+                lacks += (
+                    f"room for the consumer groups {', '.join(left_out)} (delete unused groups, "
+                    "and start the consumers of these before you publish)",
+                )
+            copy.expect_missing_letters(file.header.complete_until)
+        elif isinstance(copy, AuthStateMachine):
+            # As part of the restored state, the record exists exactly if the restore has happened.
+            details = f"from entry {mark.index} of epoch {file.header.epoch}"
+            revision = pack_position(epoch, Index(0))
+            copy.audit.append(
+                AuditRecord(by.time, by.actor, by.node, "restore backup", source, details, revision)
+            )
         elif isinstance(copy, EventStateMachine):
             # The events in a backup of format 5 age by log time, which is about to become ours.
             copy.ensure_clock(CommandStamp(file.header.epoch, mark.index, mark.term, mark.time))
@@ -217,26 +274,21 @@ def _adapt(
             copy.provenance = provenance.after_restore(source, file.header.epoch, copy.last, epoch)
     files = {} if keeps_log else file.files
     replacement = Replacement(epoch, mark.time, state.snapshot_only(numbers), files)
-    return numbers, groups, encode(replacement)
+    return _Plan(ends_epoch, subscriptions, numbers, encode(replacement), lacks)
 
 
 class _Restorer:
     """Submits the commands of one restore."""
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        upload: bytes,
-        numbers: tuple[int, ...],
-        ends_epoch: int,
-        deadline: float,
-    ) -> None:
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
-        self._upload = upload
-        self._numbers = numbers
+    def __init__(self, features: Features, plan: _Plan, ends_epoch: int, deadline: float) -> None:
+        self._features = features
+        self._kernel = features.kernel
+        self._clock = features.kernel.runtime.clock
+        self._upload = plan.upload
+        self._numbers = plan.numbers
+        self._subscriptions = plan.subscriptions
         self._ends_epoch = ends_epoch
-        self._deadline = deadline
+        self.deadline = deadline
         self._furthest = 0
         """The offset of the last piece that any attempt has uploaded."""
 
@@ -247,7 +299,7 @@ class _Restorer:
             except (UnavailableError, LimitError) as error:
                 # A full disk raises `LimitError`, and may have room again in a moment.
                 is_final = isinstance(error, LimitError) and error.reason != "quota"
-                if is_final or self._clock.now() + RETRY_DELAY >= self._deadline:
+                if is_final or self._clock.now() + RETRY_DELAY >= self.deadline:
                     raise type(error)(
                         f"the backup was not restored, and nothing was changed: {error}",
                         reason=error.reason,
@@ -260,6 +312,10 @@ class _Restorer:
         upload_id = int.from_bytes(self._kernel.runtime.entropy(7))
         try:
             paused_at = await self._prepare(upload_id)
+            # No consumer can join during the pause, so this is the last word.
+            replaces_groups = GroupStateMachine.number in self._numbers
+            if replaces_groups and has_grown(self._subscriptions, _subscriptions(self._features)):
+                raise _SubscriptionsGrewError
             try:
                 await self._submit(RestoreBackup(upload_id, self._ends_epoch, paused_at))
             except UncertainError as error:
@@ -287,7 +343,7 @@ class _Restorer:
                 # No default timeout suits every size and link, so progress doesn't use it up.
                 if start > self._furthest:
                     self._furthest = start
-                    self._deadline += self._clock.now() - sent_at
+                    self.deadline += self._clock.now() - sent_at
             return await self._submit(PauseWrites(self._numbers))
         except UncertainError as error:
             raise NoQuorumError(str(error)) from error
@@ -301,7 +357,7 @@ class _Restorer:
         return result.index
 
     def _time_left(self) -> float:
-        return max(0.0, self._deadline - self._clock.now())
+        return max(0.0, self.deadline - self._clock.now())
 
     async def _require_space(self) -> None:
         """Raise `LimitError` if the upload would fill the disks of too many voters.
@@ -310,7 +366,7 @@ class _Restorer:
         """
         kernel = self._kernel
         needed = COPIES_ON_DISK * len(self._upload)
-        deadline = min(self._deadline, self._clock.now() + FREE_SPACE_TIMEOUT)
+        deadline = min(self.deadline, self._clock.now() + FREE_SPACE_TIMEOUT)
         short: set[NodeId] = set()
 
         async def ask(voter_id: NodeId) -> None:

@@ -104,7 +104,7 @@ class EventParts:
         """Return a subscription's consumer for each place where its events are stored."""
         consumer = LogConsumer(self.consumer_groups.context, declared, subscriber)
         if self.broker is not None and any(map(is_broker_topic, declared.patterns)):
-            return consumer, self.broker.consumer(consumer)
+            return consumer, self.broker.consumer(consumer, self.writer)
         return (consumer,)
 
     @contextmanager

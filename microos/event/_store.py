@@ -163,7 +163,7 @@ class EventBroker(Protocol):
             UncertainError: If any of the records may have been stored.
         """
 
-    def consumer(self, log_consumer: Any) -> Any:
+    def consumer(self, log_consumer: Any, writer: Any) -> Any:
         """Return a `GroupConsumer` that feeds the broker's events to another one's handler."""
 
     async def search(

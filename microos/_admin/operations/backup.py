@@ -97,17 +97,13 @@ class Restored(Struct):
 
 # The backup is uploaded in chunks, so that the node can authorize the client before buffering a
 # large amount of data.
-@operation(
-    "restore",
-    scope=ADMIN,
-    confirm="the cluster's current data will be overwritten",
-    is_batched=True,
-)
+@operation("restore", scope=ADMIN, is_batched=True)
 async def restore(
     node: Node,
     *,
     data: Annotated[bytes, Meta(max_length=limits.MIB), HIDDEN],
     is_last: Annotated[bool, HIDDEN],
+    is_preview: Annotated[bool, HIDDEN] = False,
     allow_unauthenticated: bool = False,
     caller: AdminCaller,
 ) -> Restored:
@@ -116,7 +112,8 @@ async def restore(
     This replaces the config, accounts, policy, durable buckets, tasks, events and consumer offsets
     with those in FILE, on all nodes or on none. In-memory buckets are unaffected, and fencing
     tokens continue to increase monotonically. Events and offsets in Kafka stay as they are. If
-    the backup lacks some of the cluster's data, the command says so.
+    the backup lacks some of the cluster's data, the command says so before it asks for
+    confirmation. The restore is recorded in the audit log.
 
     If all machines were lost, first start a new cluster with the same cluster secret and label,
     then restore the backup into it. Peerings that the cluster didn't already have are paused until
@@ -136,6 +133,16 @@ async def restore(
         return Restored([])
     contents = bytes(caller.upload)
     caller.upload.clear()
+    if is_preview:
+        from microos._node.restore import preview
+
+        lacks = await preview(
+            features_of(node),
+            contents,
+            allow_unauthenticated=allow_unauthenticated,
+            timeout=caller.timeout,
+        )
+        return Restored([f"the backup lacks {each}" for each in lacks])
     lacks = await node.restore(
         contents, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
     )

@@ -15,6 +15,8 @@ from microos.event._record import PARTITIONS
 CRASHES_MAX = 2
 """The cap on a partition's crash count. Consumers only tell apart none, one and several crashes."""
 
+REPORTED_LETTERS_MAX = 256
+
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH)]
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 _Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -227,7 +229,11 @@ class ReportFailures(msgspec.Struct, frozen=True, array_like=True, tag=9):
     failing: Annotated[tuple[BrokerFailure, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
     handled: Annotated[tuple[_Position, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
     """The positions of events that are no longer failing."""
-    dead_letters: Annotated[tuple[NewDeadLetter, ...], msgspec.Meta(max_length=1)] = ()
+    dead_letters: Annotated[
+        tuple[NewDeadLetter, ...], msgspec.Meta(max_length=REPORTED_LETTERS_MAX)
+    ] = ()
+    has_recovered: bool = False
+    """Whether the dead letters that a restore had erased have now all been reported."""
 
 
 class RemoveConsumers(msgspec.Struct, frozen=True, array_like=True, tag=10):
@@ -257,6 +263,16 @@ class RecordLoss(msgspec.Struct, frozen=True, array_like=True, tag=12):
     """The epoch in which the leader has read the events."""
 
 
+class ListDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=13):
+    """List the dead letters at the start of a range that format 6 has left unlisted."""
+
+    group: _Name
+    topic: _Text
+    positions: Annotated[tuple[_Position, ...], msgspec.Meta(max_length=limits.EVENTS_PER_CHUNK)]
+    """The unresolved ones, in ascending order."""
+    until: _Position
+
+
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of every successful command."""
 
@@ -284,4 +300,4 @@ ConsumerCommand = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures
 
 LeaderCommand = RemoveConsumers | CheckHolds | RecordLoss
 
-Command = ConsumerCommand | OperatorCommand | LeaderCommand | DeleteGroup
+Command = ConsumerCommand | OperatorCommand | LeaderCommand | DeleteGroup | ListDeadLetters

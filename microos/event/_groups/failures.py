@@ -298,6 +298,21 @@ class GroupFailures:
         if position == unlisted.last:
             del self.unlisted[topic]
 
+    def list_range(self, topic: str, positions: Sequence[int], until: int) -> None:
+        """Replace a topic's unlisted range, up to a position, with its unresolved dead letters."""
+        unlisted = self.unlisted.get(topic)
+        if unlisted is None or until < unlisted.first or not self.keeps_positions:
+            return
+        last = min(until, unlisted.last)
+        found = {each for each in positions if unlisted.first <= each <= last}
+        found -= self.letters.keys()
+        if found:
+            self._older[topic] = array("Q", sorted(found.union(self._older.get(topic, ()))))
+        unlisted.first = last + 1
+        unlisted.count = max(1, unlisted.count - len(found))
+        if last == unlisted.last:
+            del self.unlisted[topic]
+
     def discard(self, topic: str) -> None:
         """Skip all of a topic's dead letters, except for those that are being retried."""
         self.unlisted.pop(topic, None)

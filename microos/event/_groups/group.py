@@ -108,6 +108,8 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     loss: GroupLoss = GroupLoss()
     left_at: int = 0
     """The position of the Raft log entry in which a consumer last left. Later events exceed it."""
+    letters_missing_since: float | None = None
+    """The Unix time from which a restore has erased dead letters that only a broker still has."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""

@@ -33,6 +33,7 @@ from microos.event._groups.commands import (
     FailedAttempt,
     FailingAction,
     GroupCommandApplied,
+    ListDeadLetters,
     OperatorCommand,
     ResolveDeadLetters,
     ResolveFailing,
@@ -454,6 +455,7 @@ class EventFailures:
 
         by = self.operator()
         dead_letters = EventFilter((topic + DEAD_LETTER_SUFFIX,))
+        await self._list_ranges(topic, timeout)
         count = 0
         with MultiStepChange() as change:
             oldest = await self._store.search(dead_letters, limit=1)
@@ -468,6 +470,42 @@ class EventFailures:
                     if not self._why_undeliverable(group, topic):
                         count += await self._republish(retry, group, letters)
         return count
+
+    async def _list_ranges(self, topic: str, timeout: float) -> None:
+        """List the dead letters of a topic of which format 6 has only kept the range.
+
+        Such a range doesn't say which of them have been skipped, so we ask the audit log.
+
+        Raises:
+            ConflictError: If that has forgotten some records, so that the operator must decide.
+        """
+        await self._kernel.log.barrier(timeout=timeout)
+        doubtful = []
+        for group, failures in list(self._state_machine.failures.items()):
+            if (unlisted := failures.unlisted.get(topic)) is None:
+                continue
+            first, last = unlisted.first, unlisted.last
+            skipped, is_certain = self._state_machine.skipped_letters(group)
+            letters = EventFilter((topic + DEAD_LETTER_SUFFIX,), metadata={FAILED_GROUP: group})
+            pages = PageIterator(self._reads, letters, first - 1)
+            count = 0
+            async for page in pages:
+                found = [e.position for e in page if e.position <= last]
+                positions = tuple([each for each in found if each not in skipped])
+                count += len(positions)
+                command = ListDeadLetters(group, topic, positions, pages.position)
+                await self._kernel.log.execute(GroupStateMachine, command, timeout=timeout)
+                if pages.position >= last:
+                    break
+            if count and not is_certain:
+                doubtful.append(f"{count} of the group {group!r}, up to {last:x}")
+        if doubtful:
+            raise ConflictError(
+                f"nothing was retried, because some dead letters of {topic!r} from before the "
+                f"upgrade may have been skipped already, which wasn't recorded: "
+                f"{'; '.join(doubtful)}; `microos event dead-letters GROUP` now lists them, "
+                "so skip those that must not run again, and repeat this command"
+            )
 
     async def _redelivery_ids(self, topic: str, *, after: int) -> set[str]:
         """Return the IDs under which dead letters have been republished to a topic."""

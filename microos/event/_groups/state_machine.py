@@ -51,6 +51,7 @@ from microos.event._groups.commands import (
     GroupCommandApplied,
     JoinGroup,
     LeaveGroup,
+    ListDeadLetters,
     OperatorCommand,
     PartitionProgress,
     RecordLoss,
@@ -109,6 +110,13 @@ class StandbyEnded(msgspec.Struct, frozen=True):
     patterns: tuple[str, ...]
 
 
+class _Restore(msgspec.Struct, frozen=True, array_like=True):
+    """The latest restore, as far as it concerns the groups that are created later."""
+
+    letters_missing_since: float
+    running_time: int
+
+
 class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     groups: dict[str, ConsumerGroup] = {}
     failures: dict[str, FailuresSnapshot] = {}
@@ -116,6 +124,7 @@ class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     timed_since: int | None = None
     clock: RunningClock | None = None
     holds_version: int = 0
+    restore: _Restore | None = None
 
 
 def _is_named_after(group: str, service: str) -> bool:
@@ -134,6 +143,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         # this is the log time of that join.
         self._timed_since: int | None
         self._clock: RunningClock | None
+        self._restore: _Restore | None
         self.failures: dict[str, GroupFailures]
         self.load(_GroupSnapshot())
 
@@ -142,7 +152,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     ) -> GroupCommandApplied:
         """Apply one command from an open session. Cost: O(consumers in the group)."""
         is_new_join = isinstance(command, JoinGroup) and command.end is not None
-        if self._clock is None and (is_new_join or isinstance(command, CheckHolds)):
+        if self._clock is None and (
+            is_new_join or isinstance(command, CheckHolds | ListDeadLetters)
+        ):
             # This is the first command of format 7, so every member changes its rules here.
             self._clock = RunningClock(stamp.epoch, stamp.time)
             for failures in self.failures.values():
@@ -184,6 +196,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 return GroupCommandApplied()
             case ReportFailures():
                 self.failures[command.group].report(command)
+                if command.has_recovered:
+                    self.groups[command.group].letters_missing_since = None
                 events.append(GroupChanged(command.group))
                 return GroupCommandApplied()
             case DeleteGroup():
@@ -198,6 +212,10 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             case DiscardDeadLetters():
                 events.append(GroupChanged(command.group))
                 return GroupCommandApplied(discarded=self._discard(command, stamp))
+            case ListDeadLetters(name, topic, positions, until):
+                self.failures[name].list_range(topic, positions, until)
+                events.append(GroupChanged(name))
+                return GroupCommandApplied()
             case RecordLoss():
                 self._record_loss(command)
                 return GroupCommandApplied()
@@ -227,7 +245,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         # even if the join is rejected below. Another service that clashes never gets ready.
         may_take_over = body.is_push or not group.consumers or group.has_consumer_of(body.service)
         if body.end is not None and may_take_over:
-            self.holds_version += group.expect_topics(body, self._now)
+            self.holds_version += group.expect_topics(body, self.running_time)
         self._check_consumers(group, body)
         self._record_use(group, stamp)
 
@@ -241,7 +259,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             if not body.only_reserves and set(body.patterns) != set(group.patterns):
                 removed_patterns = uncovered(group.patterns, by=body.patterns)
                 added_patterns = uncovered(body.patterns, by=group.patterns)
-                group.change_topics(body.patterns, self._now)
+                group.change_topics(body.patterns, self.running_time)
                 self.holds_version += 1
 
         if not body.only_reserves:
@@ -257,7 +275,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         )
 
     @property
-    def _now(self) -> int:
+    def running_time(self) -> int:
         """The running time of the last command, which is 0 until there is one of format 7."""
         return 0 if self._clock is None else self._clock.time
 
@@ -265,7 +283,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         if self._timed_since is not None:
             group.used_at = stamp.time
         if self._clock is not None:
-            group.idle_since = self._now
+            group.idle_since = self.running_time
 
     def _check_holds(self, events: list[object]) -> None:
         """End the holds of abandoned groups, and of the releases that have been rolled back."""
@@ -317,7 +335,7 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
         unused = {name: group for name, group in self.groups.items() if not group.consumers}
         if body.end is not None:
-            now = self._now
+            now = self.running_time
             exception = " or have dead letters"
             candidates = [
                 (group.idle_since, name)
@@ -358,10 +376,22 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             since=body.since,
             is_push=body.is_push,
             created_after=body.end or 0,
+            letters_missing_since=self._letters_missing_since(),
         )
         self.groups[body.group] = group
         failures = self.failures[body.group] = GroupFailures(FailuresSnapshot())
         failures.keeps_positions = self._clock is not None
+
+    def _letters_missing_since(self) -> float | None:
+        """Return the value of that field for a new group.
+
+        After a restore in a new cluster, a group that is new to us may have a past in a broker,
+        which remembers its offsets for a week.
+        """
+        restore = self._restore
+        if restore is None or self.running_time - restore.running_time >= ABANDONED_AFTER:
+            return None
+        return restore.letters_missing_since
 
     @staticmethod
     def _check_owner(group: ConsumerGroup, body: JoinGroup) -> None:
@@ -672,6 +702,25 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             partition.owner = consumer
         partition.next = consumer if consumer != partition.owner else None
 
+    # Changes to the copy in a backup, before it is restored.
+
+    def add_idle_group(self, join: JoinGroup, hold: HoldState) -> None:
+        """Create a group as a join would, but without a consumer."""
+        self._create(join)
+        self.groups[join.group].hold = hold
+        self.groups[join.group].idle_since = self.running_time
+
+    def expect_missing_letters(self, since: float) -> None:
+        """Have the groups look in their broker for the dead letters from a Unix time on."""
+
+        def earliest(pending: float | None) -> float:
+            # The backup may have been taken before an earlier restore's gap was closed.
+            return since if pending is None else min(since, pending)
+
+        for group in self.groups.values():
+            group.letters_missing_since = earliest(group.letters_missing_since)
+        self._restore = _Restore(earliest(self._letters_missing_since()), self.running_time)
+
     # Local reads of this node's applied state.
 
     def owned(self, name: str, consumer: ConsumerId) -> dict[int, GroupPartition]:
@@ -690,7 +739,15 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
 
     def idle_time(self, group: ConsumerGroup) -> int:
         """Return for how many microseconds of running time a group has had no consumer."""
-        return 0 if group.consumers else self._now - group.idle_since
+        return 0 if group.consumers else self.running_time - group.idle_since
+
+    def skipped_letters(self, name: str) -> tuple[set[int], bool]:
+        """Return the dead letters that the audit log shows as skipped, and whether that is all."""
+        records = list(self.audit)
+        skips = [e for e in records if (e.action, e.target) == ("skip dead letter", name)]
+        # They are skipped one at a time, and the details read "event POSITION of TOPIC".
+        positions = {int(each.details.split()[1], 16) for each in skips}
+        return positions, len(records) < limits.EVENT_AUDIT_RECORDS
 
     def needs_checks(self) -> bool:
         """Return whether some hold will end unless a consumer joins."""
@@ -741,12 +798,14 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             self._timed_since,
             self._clock,
             self.holds_version,
+            self._restore,
         )
 
     def load(self, state: _GroupSnapshot) -> None:
         self.audit = AuditTrail(limits.EVENT_AUDIT_RECORDS, state.audit)
         self._timed_since = state.timed_since
         self._clock = state.clock
+        self._restore = state.restore
         self.holds_version: int = state.holds_version
         """Rises whenever a group may come to need an event that no earlier `Hold` has claimed."""
         self.groups: dict[str, ConsumerGroup] = dict(state.groups)

@@ -21,6 +21,7 @@ from microos.event._kafka.records import base_position
 from microos.event._log.chunk import EventFilter
 from microos.event._record import StoredEvent, decode_record
 from microos.event._topic import is_broker_topic
+from microos.event._writer import EventWriter
 from microos.settings._kafka_url import LEGAL_TOPIC
 
 
@@ -54,10 +55,10 @@ class KafkaBroker:
                 "digits, periods, hyphens and underscores, and doesn't start with an underscore"
             )
 
-    def consumer(self, log_consumer: LogConsumer) -> GroupConsumer:
+    def consumer(self, log_consumer: LogConsumer, writer: EventWriter) -> GroupConsumer:
         for pattern in filter(is_broker_topic, log_consumer.declared.patterns):
             self.check_topic(pattern.replace("*", "x"))
-        return KafkaConsumer(log_consumer, self._cluster)
+        return KafkaConsumer(log_consumer, self._cluster, writer)
 
     async def search(
         self, event_filter: EventFilter, count: int, *, reverse: bool = False

@@ -69,6 +69,7 @@ from microos.event._kafka.cluster import (
     Partition,
     TopicPartition,
 )
+from microos.event._kafka.dead_letters import recover_dead_letters
 from microos.event._kafka.progress import (
     KafkaConsumerCore,
     from_commit,
@@ -79,9 +80,12 @@ from microos.event._kafka.reader import DISCOVERY_INTERVAL
 from microos.event._kafka.records import base_position, from_kafka
 from microos.event._record import StoredEvent, decode_record
 from microos.event._topic import is_broker_topic
+from microos.event._writer import EventWriter
 
 COMMIT_DELAY_PER_EVENT = 1e-4
 """Seconds by which each event in memory delays the next commit, whose cost grows with them."""
+
+RECOVERY_RETRY_DELAY = 10.0
 
 RENEWALS = 4
 """The minimum number of commits per session timeout."""
@@ -120,10 +124,15 @@ class _MembershipLostError(Exception):
 class KafkaConsumer(GroupConsumer):
     """Runs a durable handler on the events in Kafka."""
 
-    def __init__(self, log_consumer: LogConsumer, cluster: KafkaCluster) -> None:
+    def __init__(
+        self, log_consumer: LogConsumer, cluster: KafkaCluster, writer: EventWriter
+    ) -> None:
         super().__init__(log_consumer._context, log_consumer.declared, log_consumer.subscriber)
         self.cluster = cluster
         self._log_consumer = log_consumer
+        self._writer = writer
+        self._log_session: NodeSession | None = None
+        """The log consumer's session in the current membership. A restore ends it."""
         self.fitness = log_consumer.fitness
         self._patterns = [each for each in self.declared.patterns if is_broker_topic(each)]
         self._errors: dict[int, FailedAttempt] = {}
@@ -193,7 +202,8 @@ class KafkaConsumer(GroupConsumer):
         self.has_joined.set()
 
         # The log consumer's lease also covers a hung event loop.
-        unregister = self._log_consumer.session.on_lost(partial(session.end, "expired"))
+        self._log_session = self._log_consumer.session
+        unregister = self._log_session.on_lost(partial(session.end, "expired"))
         has_stopped = trio.Event()
         try:
             poller = await self._poll_and_dispatch(core, session, has_stopped, since=group.since)
@@ -226,6 +236,7 @@ class KafkaConsumer(GroupConsumer):
             )
             nursery.start_soon(self._discover, membership)
             nursery.start_soon(self._send_failure_updates)
+            nursery.start_soon(self._recover_dead_letters)
             nursery.start_soon(self._wake, core, session, dispatcher)
 
             poller = _Poller(self.cluster, membership, self.subscriber.value_type)
@@ -313,15 +324,31 @@ class KafkaConsumer(GroupConsumer):
 
     async def record_dead_letters(self, letters: tuple[NewDeadLetter, ...]) -> bool:
         """Report a dead letter to the cluster before its event's offset is committed to Kafka."""
-        while not await self._execute(ReportFailures(self.declared.group, (), (), letters)):
+        # If a restore has just erased the dead letter, its session can't record it, so the event
+        # stays unacknowledged.
+        report = ReportFailures(self.declared.group, (), (), letters)
+        while not await self._execute(report, self._log_session):
             if self.must_leave:
                 return False
         return True
 
-    async def _execute(self, report: ReportFailures | RecordLoss) -> bool:
+    async def _recover_dead_letters(self) -> None:
+        assert self._log_session is not None
+        subject = self._context, self._writer, self.cluster, self.declared.group, self._log_session
+        while True:
+            try:
+                return await recover_dead_letters(*subject)
+            except MicroosError as error:
+                self.log_failure("", f"cannot yet recover dead letters after a restore: {error}")
+            await self._clock.sleep(RECOVERY_RETRY_DELAY)
+
+    async def _execute(
+        self, report: ReportFailures | RecordLoss, session: NodeSession | None = None
+    ) -> bool:
         """Commit a report, or wait a moment and return False."""
         with suppress(MicroosError):
-            await self._kernel.log.execute(GroupStateMachine, report, timeout=TIMEOUT)
+            log = self._kernel.log
+            await log.execute(GroupStateMachine, report, timeout=TIMEOUT, session=session)
             return True
         await self._clock.sleep(RETRY_DELAY)
         return False

@@ -195,20 +195,6 @@ def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
     scenario()
 
 
-def test_a_restore_names_the_groups_without_consumers_that_it_deletes(seed: int) -> None:
-    @testing.cluster(4, seed=seed)
-    async def scenario(nodes: testing.Cluster) -> None:
-        backup = await nodes[0].backup()
-        await leave_orders_waiting(nodes)
-
-        (notice,) = await nodes[WORKER].restore(backup)
-
-        assert "groups books" in notice
-        assert await nodes[0].events.groups() == []
-
-    scenario()
-
-
 def test_a_default_backup_has_the_events_whose_consumer_is_yet_to_be_deployed(seed: int) -> None:
     @testing.cluster(1, seed=seed)
     async def scenario(nodes: testing.Cluster) -> None:

@@ -227,7 +227,8 @@ def test_the_destructive_commands_are_known() -> None:
 
 
 @pytest.mark.usefixtures("no_node")
-@pytest.mark.parametrize("words", sorted(DESTRUCTIVE))
+# `restore` first asks a node what the file lacks, so `test_usage.py` covers it.
+@pytest.mark.parametrize("words", sorted(DESTRUCTIVE - {"restore"}))
 def test_a_destructive_command_asks_for_confirmation(
     words: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

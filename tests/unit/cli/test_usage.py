@@ -116,6 +116,39 @@ def test_an_incomplete_backup_is_saved_but_fails(
     assert "tuesday.incomplete" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("answer", "options", "code", "previews"),
+    [
+        (None, [], 2, [True]),
+        ("n", [], 1, [True]),
+        ("y", [], 0, [True, False]),
+        (None, ["--yes"], 0, [False]),
+    ],
+)
+def test_a_restore_says_what_the_file_lacks_before_it_is_confirmed(
+    answer: str | None,
+    options: list[str],
+    code: int,
+    previews: list[bool],
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    client = MagicMock()
+    upload = client.return_value.__enter__.return_value.upload
+    upload.return_value = {"notices": ["the backup lacks the events"]}
+    monkeypatch.setattr("microos._cli.target.CommandTarget.client", client)
+    stdin = io.StringIO(f"{answer}\n")
+    monkeypatch.setattr(stdin, "isatty", lambda: answer is not None)
+    monkeypatch.setattr(sys, "stdin", stdin)
+    (tmp_path / "monday").write_bytes(b"backup")
+
+    assert run(["restore", str(tmp_path / "monday"), *options]) == code
+
+    assert [call.kwargs["is_preview"] for call in upload.call_args_list] == previews
+    assert ("lacks the events" in capsys.readouterr().err) is not bool(options)
+
+
 def test_a_backup_refuses_to_replace_a_pipe_or_a_link(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

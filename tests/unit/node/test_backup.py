@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
@@ -11,16 +12,19 @@ from microos import Node
 from microos._base.encoding.codec import encode
 from microos._base.security.keyring import format_key
 from microos._kernel.storage.snapshot import encode_snapshot
+from microos._node import restore
 from microos._node.backup_file import decode_backup, empty_state
 from microos._node.internals import features_of
 from microos.auth._rejections import INTERVAL
 from microos.config._config import ConfigVersion
 from microos.errors import RejectedError
+from microos.event._groups.commands import JoinGroup
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.state_machine import EventStateMachine
 from microos.raft.composite import CompositeStateMachine
 from microos.settings import Settings
 from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.tuning import set_limits
 from tests.unit.kernel.load import disturb
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -107,8 +111,15 @@ def test_restoring_a_backup_of_format_6_without_events_says_so() -> None:
         await cluster[0].events.topic("order.placed", int).publish(1)
 
         data = encode_snapshot(file.mark, [header, *chunks])
+        await cluster[0].config.set("orders", 1)
+        preview = await cluster.ask(0, "restore", data=data, is_last=True, is_preview=True)
+        assert "lacks the events" in preview["notices"][0]
+        assert (await cluster[0].config.read_latest("orders")).value == 1
+        assert not cluster[0].auth.audit()
+
         result = await cluster.ask(0, "restore", data=data, is_last=True)
 
+        assert [each.action for each in cluster[0].auth.audit()] == ["restore backup"]
         (notice,) = result["notices"]
         assert "lacks the events, dead letters and consumer offsets" in notice
         assert len(await cluster[0].events.search("order.placed")) == 1
@@ -176,5 +187,50 @@ def test_a_restore_says_that_it_does_not_rewind_kafkas_offsets() -> None:
             (notice,) = await cluster[0].restore(backup)
 
         assert "Kafka" in notice
+
+    run_cluster(scenario, 1)
+
+
+async def create_group(node: Node, name: str) -> None:
+    join = JoinGroup(name, 0, 0, patterns=("order.placed",), only_reserves=True, end=0)
+    await features_of(node).kernel.log.execute(GroupStateMachine, join, timeout=5.0)
+
+
+def test_a_group_that_appears_during_the_upload_outlasts_the_restore(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        prepare = restore._Restorer._prepare
+
+        async def prepare_late(self: Any, upload_id: int) -> Any:
+            if not await cluster[0].events.groups():
+                await create_group(cluster[0], "mailer")
+            return await prepare(self, upload_id)
+
+        monkeypatch.setattr(restore._Restorer, "_prepare", prepare_late)
+        await cluster[1].restore(await cluster[1].backup())
+
+        assert [each.name for each in await cluster[0].events.groups()] == ["mailer"]
+
+    run_cluster(scenario, 3)
+
+
+def test_a_restore_names_the_newer_groups_for_which_it_has_no_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    set_limits(monkeypatch, EVENT_GROUPS_MAX=1)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await create_group(cluster[0], "old")
+        backup = await cluster[0].backup()
+        await cluster[0].events.delete_group("old")
+        await create_group(cluster[0], "new")
+
+        (notice,) = await cluster[0].restore(backup)
+
+        assert "groups new" in notice
+        assert [each.name for each in await cluster[0].events.groups()] == ["old"]
 
     run_cluster(scenario, 1)

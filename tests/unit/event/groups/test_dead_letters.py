@@ -162,6 +162,48 @@ def test_discarding_includes_the_older_dead_letters(
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_audit_log_full", [False, True])
+def test_a_retry_does_not_repeat_the_skipped_dead_letters_that_format_6_no_longer_listed(
+    monkeypatch: pytest.MonkeyPatch, is_audit_log_full: bool
+) -> None:
+    monkeypatch.setattr(limits, "DEAD_LETTERS_LISTED", 3)
+    if is_audit_log_full:
+        monkeypatch.setattr(limits, "EVENT_AUDIT_RECORDS", 1)
+    mailer = Mailer(1, dict.fromkeys(range(8), 1))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events, topic = cluster[0].events, cluster[0].events.topic("order.placed")
+
+        async def skip(value: int) -> None:
+            (letter,) = [e for e in await events.dead_letters("mailer") if e.value == value]
+            assert await events.skip("mailer", letter.id)
+
+        await topic.publish_many(range(3), keys=["a"] * 3)
+        await cluster.sleep(5.0)
+        await skip(1)
+        failures = events._parts.consumer_groups.state_machine.failures["mailer"]
+        failures.keeps_positions = False
+        await topic.publish_many(range(3, 8), keys=["a"] * 5)
+        await cluster.sleep(5.0)
+        await skip(7)
+        failures.keeps_positions = True
+
+        if is_audit_log_full:
+            with pytest.raises(ConflictError, match="5 of the group 'mailer'"):
+                await events.retry("order.placed")
+            await cluster.sleep(2.0)
+            assert mailer.handled == []
+            await skip(1)
+        assert await events.retry("order.placed") == 6
+        await cluster.sleep(2.0)
+        assert mailer.handled == [0, 2, 3, 4, 5, 6]
+        assert await gauges(cluster) == [0, 0, 0]
+
+    run_cluster(scenario, 1, services=lambda _: [mailer.service])
+
+
 def test_an_event_can_be_skipped_after_its_dead_letter_was_rejected() -> None:
     mailer = Mailer(1000, {1: 1000})
 
