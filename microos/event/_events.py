@@ -234,6 +234,8 @@ class Events(Handle):
             ValueError: If `topic` is invalid or contains a wildcard.
             UnauthorizedError: If the caller isn't allowed to publish to the topic, or to read its
                 dead letters.
+            ConflictError: Once, if a data directory of format 6 or earlier doesn't say which of its
+                oldest dead letters were skipped. Nothing was retried, and they are now listed.
             NoQuorumError, UncertainError, LimitError: As for `Topic.publish`.
         """
         check_topic(topic)
