@@ -4,7 +4,8 @@ A developer's shell exports MICROOS_DATA_DIR, and the project has a `microos.tom
 starts the application would join the development server, or production. In a process that is
 running tests, a setting that leads to a cluster is therefore ignored if its value was inherited.
 Whatever the test sets up itself still applies: arguments, variables, files and subprocesses. A node
-that is left without a data directory accepts tasks and other durable work all the same.
+that is left without a data directory accepts tasks and other durable work all the same, unless
+`kv.require_data_dir` is set.
 
 The environment is left as it is, and so are the servers that a test starts as subprocesses.
 """
@@ -19,7 +20,12 @@ from typing import Any
 
 from microos._base.process import platform
 from microos._base.process.test_runs import RunOrigin, current_test_run
-from microos._base.python.fields import FieldValidationError, convert_field, setting_types
+from microos._base.python.fields import (
+    FieldValidationError,
+    convert_field,
+    get_field,
+    setting_types,
+)
 from microos.settings import Settings
 from microos.settings._sources import DEFAULT_FILE, read_environment, read_file
 
@@ -28,6 +34,8 @@ LEADS_TO_A_CLUSTER = (
     # These only make sense together with the above, or would compete for the application's port.
     *("client", "bootstrap", "bootstrap_expect", "bind", "advertise"),
 )
+
+_REQUIRE_DATA_DIR = "kv.require_data_dir"
 
 _TYPES = setting_types(Settings)
 
@@ -42,24 +50,29 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
     if run is None:
         return settings
 
-    ignored = {name for name in _inherited(settings, run) if name not in keep}
+    inherited = _inherited(settings, run)
+    ignored = {name for name in LEADS_TO_A_CLUSTER if name in inherited and name not in keep}
 
     # A path may lead to the application without being inherited, for example if it is written in
     # the source code. If the directory is in use, we therefore go by who is using it.
     user_pids = set() if settings.data_dir is None else _users_of(settings.data_dir)
-    if not user_pids:
-        return _reset(settings, ignored)
-    if all(is_part_of(run, pid) for pid in user_pids):
-        return _reset(settings, ignored - {"data_dir"})
-    return _reset(settings, ignored | {"data_dir"})
+    if not all(is_part_of(run, pid) for pid in user_pids):
+        ignored.add("data_dir")
+    elif user_pids:
+        ignored.discard("data_dir")
 
-
-def _reset(settings: Settings, ignored: set[str]) -> Settings:
-    """Return the settings with the ignored ones at their defaults, and their dependents relaxed."""
     defaults = Settings()
     changes: dict[str, Any] = {name: getattr(defaults, name) for name in sorted(ignored)}
-    if "data_dir" in ignored or settings.data_dir is None:
-        changes["kv"] = {"require_data_dir": False}  # Nothing that a test stores has to outlive it.
+
+    # Nothing that a test stores has to outlive it, so it needs no data directory unless it says so.
+    # The application's own requirement doesn't count if we have taken its directory away.
+    is_unset = settings.kv.require_data_dir is None
+    if "data_dir" in ignored:
+        is_waived = is_unset or _REQUIRE_DATA_DIR in inherited
+    else:
+        is_waived = is_unset and settings.data_dir is None
+    if is_waived:
+        changes["kv"] = {"require_data_dir": False}
     if "seeds" in ignored:
         changes["raft"] = {"observer": False}  # An observer can't create a cluster of its own.
     return settings.replace(**changes)
@@ -87,9 +100,9 @@ def _inherited(settings: Settings, run: RunOrigin) -> list[str]:
         sources.append(read_file(None, errors))
     inherited = []
     for source in sources:
-        for name in source.keys() & LEADS_TO_A_CLUSTER:
+        for name in source.keys() & {*LEADS_TO_A_CLUSTER, _REQUIRE_DATA_DIR}:
             with suppress(FieldValidationError):
-                if convert_field(name, _TYPES[name], source[name]) == getattr(settings, name):
+                if convert_field(name, _TYPES[name], source[name]) == get_field(settings, name):
                     inherited.append(name)
     return inherited
 

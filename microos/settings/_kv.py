@@ -75,11 +75,11 @@ class KvSettings(Section, frozen=True, kw_only=True):
     never removes data.
     """
 
-    require_data_dir: bool = True
+    require_data_dir: bool | None = None
     """Whether durable buckets, tasks, durable events, config and accounts reject writes unless a
     majority of the voters have data directories. Disable this only if you can afford to lose them
     all whenever the voters stop. On the voters, it covers every node's writes, and elsewhere only
-    that node's own. It is disabled in tests.
+    that node's own. Unless you set it, it is enabled everywhere except in tests.
     """
 
     compare_interval: PresetOnly[Seconds] = 5.0

@@ -113,7 +113,8 @@ class nodes:
         settings = settings or Settings.local()
         executor = "thread" if settings.task.executor == "thread" else "test"
         common = settings.replace(
-            kv={"require_data_dir": False}, task={"executor": executor, "schedules": schedules}
+            kv={"require_data_dir": settings.kv.require_data_dir or False},
+            task={"executor": executor, "schedules": schedules},
         )
         # Accounts require a cluster secret.
         if self._has_auth and common.secret is None:

@@ -465,7 +465,8 @@ class ReplicatedLog:
 
     def accepts_durable_writes(self) -> bool:
         """Return whether `require_data_dirs` would return immediately. Threads: any."""
-        return not self._local.settings.kv.require_data_dir or self._count_voter_disks().are_enough
+        is_waived = self._local.settings.kv.require_data_dir is False
+        return is_waived or self._count_voter_disks().are_enough
 
     @in_caller
     async def require_data_dirs(self, what: str, timeout: float) -> float:

@@ -121,7 +121,7 @@ class RingMembership:
             settings.ring.zone,
             durable=settings.data_dir is not None,
             cluster_version=CLUSTER_VERSION,
-            waives_data_dir=not settings.kv.require_data_dir,
+            waives_data_dir=settings.kv.require_data_dir is False,
         )
         self._membership = membership
         self._adverts: dict[bytes, RingAdvert] = {}

@@ -579,7 +579,7 @@ class DurableStore:
             size=state_machine.size,
             quota=state_machine.quota,
             buckets=tuple(name.decode(errors="replace") for name in state_machine.buckets()),
-            requires_data_dir=self._settings.require_data_dir,
+            requires_data_dir=self._settings.require_data_dir is not False,
         )
 
     async def _read_in_turn(self, turn: BeginUpdateTurn) -> bytes | None:
