@@ -17,8 +17,7 @@ from microos._base.values import codec_of
 from microos._hosting.servers import uvicorn
 from microos._kernel.execution.current_node import hosting_node
 from microos.event import MessageReader
-from microos.integrations._leases import confirm_leases
-from microos.sync._lock import RequestLeases, request_leases
+from microos.integrations._leases import RequestLocks
 
 _SHUTDOWN_POLL_INTERVAL = 0.25
 """Seconds between the checks of whether the server is shutting down, while streams are open."""
@@ -147,14 +146,15 @@ class WatchedResponse(msgspec.Struct, eq=False):
     _send: Send
     _streams: EventStreams | None
     """What an event stream joins, or None if the request's method isn't GET."""
+    _locks: RequestLocks
     has_started: bool = False
     stream: _EventStream | None = None
 
     def send(self, message: Message) -> Awaitable[None]:
         # This isn't a coroutine, because each one adds a percent to a trivial request.
         if not self.has_started and message["type"] == "http.response.start":
-            if (leases := request_leases.get()) and message["status"] < 400:
-                return self._start_unless_lost(message, leases)
+            if self._locks.leases and message["status"] < 400:
+                return self._start_unless_lost(message)
             return self._start(message)
         return self._send(message)
 
@@ -166,9 +166,9 @@ class WatchedResponse(msgspec.Struct, eq=False):
                     return self._start_stream(message, self._streams)
         return self._send(message)
 
-    async def _start_unless_lost(self, message: Message, leases: RequestLeases) -> None:
+    async def _start_unless_lost(self, message: Message) -> None:
         if (node := hosting_node.get()) is not None:
-            await confirm_leases(node, leases)
+            await self._locks.confirm(node)
         await self._start(message)
 
     async def _start_stream(self, message: Message, streams: EventStreams) -> None:

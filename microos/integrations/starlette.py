@@ -32,10 +32,11 @@ from microos._kernel.execution.current_node import hosting_node, using_node
 from microos.errors import LeaseLostError, MicroosError, SettingsError
 from microos.http._health import PATHS, check_health
 from microos.integrations._frameworks import public_response
+from microos.integrations._leases import RequestLocks
 from microos.integrations._limits_uri import register_limits_storage
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.sync._lock import request_leases
+from microos.sync._lock import current_request
 from microos.trace._instrumentation import instrument
 from microos.trace._web import AsgiTracingMiddleware
 
@@ -185,12 +186,13 @@ class _NodeMiddleware:
         # Watch the response, to learn whether it has started and whether it is an event stream.
         # Only the streams of GET requests are ended on shutdown, because browsers resume those.
         is_resumable = scope["method"] == "GET"
-        watcher = WatchedResponse(send, self._streams if is_resumable else None)
+        locks = RequestLocks()
+        watcher = WatchedResponse(send, self._streams if is_resumable else None, locks)
 
         # This does the same as `with using_node(node)`, which costs too much for every request.
         node = self._installation.node
         node_reset_token = None if node is None else hosting_node.set(node)
-        leases_reset_token = request_leases.set({})
+        request_reset_token = current_request.set(locks)
         try:
             await self._app(scope, receive, watcher.send)
         except Exception as error:
@@ -200,7 +202,7 @@ class _NodeMiddleware:
             if not has_responded:  # It isn't a microos error.
                 raise
         finally:
-            request_leases.reset(leases_reset_token)
+            current_request.reset(request_reset_token)
             if node_reset_token is not None:
                 hosting_node.reset(node_reset_token)
             if watcher.stream is not None:
@@ -229,7 +231,12 @@ class _ErrorMiddleware:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        response = WatchedResponse(send, None)
+        locks = current_request.get()
+        if isinstance(locks, RequestLocks):
+            locks.continue_in_current_task()
+        else:  # This is a WebSocket or the lifespan, which has no status to change.
+            locks = RequestLocks()
+        response = WatchedResponse(send, None, locks)
         try:
             await self._app(scope, receive, response.send)
         except Exception as error:

@@ -34,6 +34,7 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from types import TracebackType
+from typing import Protocol
 
 import trio
 
@@ -96,8 +97,15 @@ RELEASE_BACKOFF = Backoff(0.1, 0.5)
 RequestLeases = dict["Lease", Activity | None]
 """Leases, each with what tracks its `with` block if that runs outside the node's event loop."""
 
-request_leases: ContextVar[RequestLeases | None] = ContextVar("request_leases", default=None)
-"""The locks that the current web request holds (`integrations/_leases.py`)."""
+
+class LeaseCollector(Protocol):
+    """A web request, which checks its locks before it responds (`integrations/_leases.py`)."""
+
+    def leases_for_caller(self) -> RequestLeases | None:
+        """Return where to add the calling code's lease, or None if it isn't the request's own."""
+
+
+current_request: ContextVar[LeaseCollector | None] = ContextVar("current_request", default=None)
 
 
 class Lease(Handle):
@@ -587,6 +595,11 @@ class Lock(Handle):
         self._creating_process = forks.process
         """Identifies the process that created this object, as opposed to a fork of it."""
 
+    def _before_entering(self) -> None:
+        """Threads: any. The lock isn't in use yet."""
+        if self._request_leases is None and (request := current_request.get()) is not None:
+            self._request_leases = request.leases_for_caller()
+
     async def __aenter__(self) -> Lease:
         if self._session is not None:
             raise RuntimeError(
@@ -605,7 +618,7 @@ class Lock(Handle):
         self._scope.__enter__()
         self._stop_watching_session = lease._session.on_lost(self._scope.cancel)
         self._kernel.shutdown.leases.hold(self, self._label, lease._session)
-        self._request_leases = request_leases.get()
+        self._before_entering()  # A trio application has no proxy to do this.
         if self._request_leases is not None:
             self._request_leases[lease] = current_activity.get()
         return lease
@@ -625,8 +638,8 @@ class Lock(Handle):
 
         is_lost = bool(self._lease._loss_reason())
         # A loss brings us here while an application in another thread is still inside its block.
-        if self._request_leases is not None and not (is_lost and self._request_leases[self._lease]):
-            del self._request_leases[self._lease]
+        if self._request_leases and not (is_lost and self._request_leases.get(self._lease)):
+            self._request_leases.pop(self._lease, None)
         self._stop_watching_session()
         self._kernel.shutdown.leases.drop(self)
         self._unregister(self._lease._session)

@@ -96,6 +96,12 @@ class Handle:
     _proxies: dict[Any, Any] | None = None
     """The proxy for each front end, if the handle is `reusable`."""
 
+    def _before_entering(self) -> None:
+        """Called in the application's thread, as it begins a `with` block of this handle.
+
+        Threads: any.
+        """
+
     def __repr__(self) -> str:
         name = getattr(self, "name", None)
         return f"<{type(self).__name__} {name}>" if name else f"<{type(self).__name__}>"

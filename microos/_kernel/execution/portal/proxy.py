@@ -384,6 +384,7 @@ async def run_block(manager: Any, entered: OnEntered, block: Activity) -> None:
 
 def block_starter(handle: Handle, portal: Portal) -> StartBlock:
     """Return a function that enters a handle's context manager in the node's thread."""
+    handle._before_entering()
 
     async def run(entered: OnEntered) -> None:
         """Threads: node only."""
