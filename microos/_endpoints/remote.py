@@ -22,7 +22,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from copy import copy
 from functools import wraps
-from types import CoroutineType
+from numbers import Real
+from types import CoroutineType, NoneType
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
 import msgspec
@@ -46,7 +47,18 @@ DECLARATION = "__microos_endpoint__"
 """The name of the attribute that stores the `TypedContract` on a stub or a declared handler."""
 
 
-OPTION_NAMES = frozenset({"timeout", "key", "node", "version", "labels", "cluster", "fallback"})
+OptionTypes = Mapping[str, tuple[type, ...]]
+"""The name of each option, with the types of all the values that it accepts."""
+
+OPTION_TYPES: OptionTypes = {
+    "timeout": (Real, NoneType),
+    "key": (str, NoneType),
+    "node": (str, NoneType),
+    "version": (str, NoneType),
+    "labels": (Mapping, NoneType),
+    "cluster": (str, NoneType),
+    "fallback": (str,),
+}
 
 CallOptions = tuple[float | None, str | None, InstanceSelector | None]
 """The timeout, the affinity key and the selector of a call."""
@@ -73,27 +85,45 @@ def call_options(
 
 
 def take_options(
-    contract: TypedContract, count: int, keywords: dict[str, Any], names: frozenset[str]
+    contract: TypedContract, count: int, keywords: dict[str, Any], types: OptionTypes, method: str
 ) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Remove the options from `keywords`, except those that name an unbound parameter.
+    """Remove the options from `keywords`, which then holds only arguments.
+
+    Nothing tells us whether `enqueue(send, order, id="o-7")` was written before or after `send`
+    gained a parameter `id`. Either guess would silently be wrong for some callers, so we never
+    guess. A keyword that names both is the option if the parameter was passed by position, and the
+    argument if the option can't have its type, as in `id=7`. Otherwise it is an error.
 
     Args:
         count: The number of positional arguments.
-        names: The names of the options.
+        method: The method of `with_options` that keeps the two apart, or an empty string if the
+            caller can't use one.
 
     Returns:
         The options, and the `SentArguments.options` that the callee must check because the
         contract has no signature.
+
+    Raises:
+        TypeError: If a keyword could be either an option or an argument.
     """
     options = {}
     positions = contract.positions
     for name in list(keywords):
-        if name not in names:
+        if name not in types:
             continue
-        # A parameter takes precedence over an option, unless it was already passed by position.
-        is_argument = positions is not None and name in positions and positions[name] >= count
-        if not is_argument:
+        if positions is None or positions.get(name, -1) < count:
             options[name] = keywords.pop(name)
+        elif isinstance(keywords[name], types[name]):
+            remedy = "pass the argument by position, or rename the parameter"
+            if method:
+                remedy = (
+                    f"write `with_options({name}=...).{method}(...)` for the option, or "
+                    f"`with_options().{method}(..., {name}=...)` for the argument"
+                )
+            raise TypeError(
+                f"{name!r} is both an option and a parameter of {contract.name}, so nothing was "
+                f"sent; {remedy}"
+            )
     if positions is None:
         return options, tuple(options)
     return options, ()

@@ -24,7 +24,7 @@ from microos._base.security.access import ADMIN
 from microos._base.values import UNTYPED
 from microos._base.values.literals import encode_literal
 from microos._endpoints.remote import (
-    OPTION_NAMES,
+    OPTION_TYPES,
     Caller,
     call_options,
     contract_of,
@@ -250,8 +250,8 @@ class Node(NodeHandle):
                 be an async iterator, whose items are streamed as the handler reads them.
             keywords: The handler's keyword arguments. As a shorthand, the options of `with_options`
                 (`timeout`, `key`, `node`, `version`, `labels`, `cluster` and `fallback`) are
-                accepted here too. A parameter with such a name takes precedence, unless you pass it
-                by position. Type checkers accept the shorthand only if all arguments are
+                accepted here too. A keyword that could be either an option or an argument is a
+                `TypeError`. Type checkers accept the shorthand only if all arguments are
                 positional.
 
         Returns:
@@ -280,7 +280,7 @@ class Node(NodeHandle):
         contract = contract_of(callee)
         if not keywords:
             return self._calls.start(contract, arguments, keywords, (None, None, None), ())
-        given, assumed = take_options(contract, len(arguments), keywords, OPTION_NAMES)
+        given, assumed = take_options(contract, len(arguments), keywords, OPTION_TYPES, "call")
         options = call_options(self._kernel.settings.cluster, **given)
         return self._calls.start(contract, arguments, keywords, options, assumed)
 

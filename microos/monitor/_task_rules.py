@@ -281,18 +281,21 @@ def _check_room_for_failures(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     }
     for name, fraction_used in sorted(snapshot.tasks.failures_used.items()):
         if fraction_used >= QUOTA_WARNING:
-            delete = "delete ID" if name in queues else f"bulk delete {name} failed"
+            path = snapshot.tasks.fullest_wrapped.get(name)
+            selection = f"{name} failed --function {path}" if path else f"{name} failed"
+            # Tasks of format 6 name no path, so they can't be selected without the others.
+            delete = "delete ID" if name in queues and not path else f"bulk delete {selection}"
             advice = f"give them up with `microos task {delete}`"
             if name not in compensated:  # Those can't be retried.
-                retry = f"`microos task bulk retry {name} failed`"
+                retry = f"`microos task bulk retry {selection}`"
                 advice = f"fix the cause and run {retry}, or {advice}"
             yield Finding(
                 check="task_quota",
                 level="critical" if fraction_used > QUOTA_CRITICAL else "warning",
                 kind="task",
                 subject=name,
-                problem=f"the failed tasks of {name} use {min(fraction_used, 1):.0%} of their "
-                "room, beyond which enqueuing it fails",
+                problem=f"the failed tasks of {path or name} use {min(fraction_used, 1):.0%} of "
+                "their room, beyond which enqueuing it fails",
                 advice=advice,
             )
 

@@ -121,8 +121,10 @@ def select(
     """
     if fallback not in ("none", "any"):
         raise ValueError(f"fallback must be 'none' or 'any', got {fallback!r}")
-    if node is None and version is None and cluster is None and not labels:
+    if labels is None:
+        labels = {}
+    if node is None and version is None and cluster is None and labels == {}:
         return None
     return InstanceSelector(
-        node, version, labels or {}, cluster, fallback=ANY if fallback == "any" else None
+        node, version, labels, cluster, fallback=ANY if fallback == "any" else None
     )

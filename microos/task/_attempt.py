@@ -343,7 +343,9 @@ class LocalAttempt:
         # A rejection is final, whereas a failure is retried while the task has attempts left.
         final_error = None if self._steps is None else self._steps.final_error_in(cause)
         # A compensation that raises has left work half done, whatever it declares.
-        is_declared = isinstance(error, self._function.endpoint.raises)
+        endpoint = self._function.endpoint
+        is_expected = isinstance(cause, endpoint.expected_errors)
+        is_declared = is_expected or isinstance(error, endpoint.raises)
         is_ordinary = is_declared and not self._assignment.is_compensation
         outcome = AttemptOutcome(
             kind="rejected" if final_error or isinstance(error, RejectedError) else "failed",

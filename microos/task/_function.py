@@ -236,6 +236,8 @@ class TaskEndpoint(Endpoint):
 
     is_subscriber = True
     is_task = True
+    expected_errors: tuple[type[Exception], ...] = ()
+    """Like `raises`, but for a framework's tasks, whose exceptions needn't be microos errors."""
     usage = "it is a task; use node.tasks.enqueue(...), whose handle gives you the result"
 
     def __init__(

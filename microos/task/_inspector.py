@@ -87,6 +87,8 @@ class SelectTasks(msgspec.Struct, frozen=True, array_like=True, tag=4):
     after: Number = 0
     until: Number | None = None
     """None in the first request, whose response says where the existing tasks end."""
+    wrapped: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
+    """Unless this is empty, only the tasks with this `EnqueueTask.wrapped` are returned."""
 
 
 class FindFunction(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -145,6 +147,8 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     """How full the room for failures is, from 0 to 1 or beyond, for the fullest functions."""
     ids_used: float = 0.0
     """The same for the application's own IDs."""
+    fullest_wrapped: dict[str, str] = {}
+    """For each Django queue in `failures_used`, the path of the task whose room that describes."""
 
 
 _decode_question: Decoder[TaskQuestion] = Decoder(TaskQuestion)
@@ -232,6 +236,9 @@ class TaskInspector:
             failures_used={
                 name: each for name, each in reading.failures_used.items() if may_see(name)
             },
+            fullest_wrapped={
+                name: each for name, each in reading.fullest_wrapped.items() if may_see(name)
+            },
         )
 
     async def _collect_metrics(self, timeout: float) -> list[MetricFamily]:
@@ -278,6 +285,7 @@ class TaskInspector:
 
         largest = table.largest_backlog()
         workers = self._workers_by_function()
+        fullest_rooms = self._fullest_rooms()
         return TaskReading(
             now,
             counts=self._count(),
@@ -288,7 +296,8 @@ class TaskInspector:
             quota=table.state.limits.quota,
             size=table.used,
             backlog_size=table.state.limits.quota - table.free,
-            failures_used=self._failures_used(),
+            failures_used={name: used for name, (used, _) in fullest_rooms.items()},
+            fullest_wrapped={name: path for name, (_, path) in fullest_rooms.items() if path},
             ids_used=table.fraction_of_ids_used(self._store.uptime()),
             largest=largest,
             largest_size=table.backlogs[largest],
@@ -298,12 +307,13 @@ class TaskInspector:
             forgotten_age=table.state.forgotten_age,
         )
 
-    def _failures_used(self) -> dict[str, float]:
+    def _fullest_rooms(self) -> dict[str, tuple[float, str]]:
+        """Return how full each function's fullest room for failures is, and its `wrapped`."""
         table = self._state_machine.tasks
-        used: dict[str, float] = {}
+        used: dict[str, tuple[float, str]] = {}
         for name, wrapped in table.failures.sizes:
             fraction = table.failures.fraction_used((name, wrapped), table.state.limits.quota)
-            used[name] = max(fraction, used.get(name, 0.0))
+            used[name] = max((fraction, wrapped), used.get(name, (0.0, "")))
         return {name: used[name] for name in nlargest(NAMES_MAX, used, key=used.__getitem__)}
 
     def _workers_by_function(self) -> dict[str, tuple[str, ...]]:
@@ -398,9 +408,11 @@ class TaskInspector:
         until = request.until
         if until is None:
             until = table[oldest_first[-1]].serial if oldest_first else 0
-        matches = await self._scan(
-            request, oldest_first, SELECTED_MAX, lambda task: request.after < task.serial <= until
-        )
+
+        def is_selected(task: TaskRecord) -> bool:
+            return request.after < task.serial <= until and request.wrapped in ("", task.wrapped)
+
+        matches = await self._scan(request, oldest_first, SELECTED_MAX, is_selected)
         selected = [
             SelectedTask(
                 id_of(key), task.name, task.state, task.serial, task.is_failed_compensation

@@ -88,11 +88,11 @@ def room_error(
         wrapped: The request's `EnqueueTask.wrapped`.
     """
     if verdict == "failures_full" and wrapped:
-        # Deleting in bulk would give up the failures of the queue's other functions too.
+        selection = f"{name} failed --function {wrapped}"
         return LimitError(
             f"{problem}: the failed tasks of {wrapped} have filled their room; fix the cause and "
-            f"run `microos task bulk retry {name} failed`, which retries those of the whole queue, "
-            "or give them up one by one with `microos task delete ID`",
+            f"run `microos task bulk retry {selection}`, or give them up with "
+            f"`microos task bulk delete {selection}`",
             reason="quota",
             largest=name,
         )

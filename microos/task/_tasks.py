@@ -9,7 +9,10 @@ A task is stored in the Raft log, whose state machine assigns it to a worker wit
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
 from functools import partial
+from numbers import Real
+from types import NoneType
 from typing import (
     Any,
     ParamSpec,
@@ -34,6 +37,7 @@ from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.remote import (
     DECLARATION,
     CrossingTaskError,
+    OptionTypes,
     reject_coroutine,
     remote,
     take_options,
@@ -91,9 +95,16 @@ Arguments = TypeVarTuple("Arguments")
 DEPENDENCY_BYTES_MAX = 512 * limits.KIB
 """The size of a task's `after`, which must fit into a log entry together with its arguments."""
 
-OPTION_NAMES = frozenset(
-    {"id", "delay", "at", "priority", "expires", "after", "replace", "timeout"}
-)
+OPTION_TYPES: OptionTypes = {
+    "id": (str,),
+    "delay": (Real, timedelta, NoneType),
+    "at": (Real, datetime, NoneType),
+    "priority": (int,),
+    "expires": (Real, timedelta, datetime, NoneType),
+    "after": (Iterable,),
+    "replace": (bool,),
+    "timeout": (Real, NoneType),
+}
 
 STATES: tuple[TaskState, ...] = get_args(TaskState)
 
@@ -185,9 +196,8 @@ class Tasks(Handle):
                 unchanged until the call returns: in a burst, large ones are read in their turn.
             keywords: The function's keyword arguments. As a shorthand, the options of
                 `with_options` (`id`, `delay`, `at`, `priority`, `expires`, `after`, `replace` and
-                `timeout`) are accepted here too. If the function has a parameter with such a name
-                that you don't pass by position, a required one gets the keyword, and an optional
-                one makes it a `TypeError`. Type checkers accept the shorthand only if all arguments
+                `timeout`) are accepted here too. A keyword that could be either an option or an
+                argument is a `TypeError`. Type checkers accept the shorthand only if all arguments
                 are positional.
 
         Returns:
@@ -211,7 +221,9 @@ class Tasks(Handle):
             ValueError: If an option is invalid.
         """
         contract = _contract_of(task)
-        options, assumed_options = _take_options(contract, len(arguments), keywords)
+        options, assumed_options = take_options(
+            contract, len(arguments), keywords, OPTION_TYPES, "enqueue"
+        )
         return await self._enqueue_with(contract, (arguments, keywords, assumed_options), **options)
 
     @in_caller
@@ -555,6 +567,7 @@ class Tasks(Handle):
         task: Callable[..., Any] | str,
         state: TaskState | None,
         timeout: float,
+        wrapped: str = "",
     ) -> TasksChangedInBulk:
         """Apply an action to a function's tasks, page by page."""
         require_seconds("timeout", timeout)
@@ -563,7 +576,8 @@ class Tasks(Handle):
             raise TypeError(f"cannot {action} tasks without a function; pass it or its name")
         self._kernel.access.require("task.write", name)
 
-        request = SelectTasks(frozenset([name]), _states_among(STATES_BY_ACTION[action], state))
+        states = _states_among(STATES_BY_ACTION[action], state)
+        request = SelectTasks(frozenset([name]), states, wrapped=wrapped)
         changed = TasksChangedInBulk()
         # Once there is progress, an error must no longer claim that the call had no effect.
         with MultiStepChange() as steps:
@@ -644,36 +658,14 @@ async def enqueue_json(
 
 
 async def change_all(
-    tasks: Tasks, action: TaskAction, name: str, state: TaskState, timeout: float
+    tasks: Tasks, action: TaskAction, name: str, state: TaskState, timeout: float, wrapped: str
 ) -> TasksChangedInBulk:
-    """Like `Tasks.cancel_all` and its siblings, but also count what was spared or given up."""
-    return await tasks._change_all(action, name, state, timeout)
+    """Like `Tasks.cancel_all` and its siblings, but also count what was spared or given up.
 
-
-def _take_options(
-    contract: TypedContract, count: int, keywords: dict[str, Any], *, in_transaction: bool = False
-) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Like `take_options`, but raise `TypeError` for a keyword that could mean either.
-
-    A task can only gain a parameter that has a default. If that took the option's place, every
-    existing `enqueue(..., id=...)` would still succeed, and silently lose its deduplication.
+    Args:
+        wrapped: Unless it is empty, only the tasks with this `EnqueueTask.wrapped` are changed.
     """
-    taken = take_options(contract, count, keywords, OPTION_NAMES)
-    if isinstance(contract, Endpoint) and not OPTION_NAMES.isdisjoint(keywords):
-        for parameter in contract.parameters:
-            name = parameter.name
-            if name in OPTION_NAMES and name in keywords and not parameter.required:
-                remedy = "rename the parameter or, unless it is keyword-only, pass it by position"
-                if not in_transaction:  # `with_options` would enqueue the task outside of it.
-                    remedy = (
-                        f"write `tasks.with_options({name}=...).enqueue(...)` for the option or "
-                        f"`tasks.with_options().enqueue(..., {name}=...)` for the argument"
-                    )
-                raise TypeError(
-                    f"cannot enqueue {contract.name}: {name!r} is both an option and an optional "
-                    f"parameter; {remedy}"
-                )
-    return taken
+    return await tasks._change_all(action, name, state, timeout, wrapped)
 
 
 def wrapping_stub(name: str, wrapped: str) -> Any:
@@ -733,9 +725,8 @@ def build_request(
 ) -> EnqueueTask:
     """Return the request for the arguments of `Outbox.enqueue`."""
     contract = _contract_of(task)
-    options, assumed_options = _take_options(
-        contract, len(arguments), keywords, in_transaction=True
-    )
+    # The error mustn't suggest `with_options`, which would enqueue outside of the transaction.
+    options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_TYPES, "")
     # There is no commit to wait for, but the option mustn't reach the function as an argument.
     if (timeout := options.pop("timeout", None)) is not None:
         require_seconds("timeout", timeout)
@@ -844,7 +835,7 @@ def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, 
     """Raise the errors that `Tasks.enqueue` would raise for a task's arguments, without a node."""
     contract = _contract_of(task)
     rest = dict(keywords)
-    _, assumed_options = _take_options(contract, len(arguments), rest, in_transaction=True)
+    _, assumed_options = take_options(contract, len(arguments), rest, OPTION_TYPES, "")
     _check_arguments(contract, _encode_arguments(contract, arguments, rest, assumed_options))
 
 

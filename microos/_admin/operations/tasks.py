@@ -41,6 +41,9 @@ TaskId = Annotated[str, Meta(min_length=1, max_length=limits.TASK_ID_LENGTH, pat
 TaskName = Annotated[
     str, Meta(max_length=limits.ENDPOINT_LENGTH), CliSyntax(metavar="SERVICE.FUNCTION")
 ]
+ImportPath = Annotated[
+    str, Meta(min_length=1, max_length=limits.NAME_LENGTH), CliSyntax(metavar="PATH")
+]
 State = Literal[
     "scheduled", "blocked", "queued", "running", "retrying", "succeeded", "failed", "cancelled"
 ]
@@ -467,7 +470,7 @@ async def delete(node: Node, id: TaskId, *, name: TaskName = "", timeout: float)
     "task.bulk",
     scope=WRITE,
     http="POST /task-batches",
-    confirm="this will {action} every {state} task of {name}, which may include compensations",
+    confirm="this will {action} the chosen {state} tasks of {name}, including any compensations",
     confirm_if=lambda given: given["action"] != "retry",
     show=_with_notice("{count} changed"),
     is_batched=True,
@@ -478,15 +481,20 @@ async def bulk(
     name: TaskName,
     state: Annotated[State, CliSyntax(metavar="STATE")],
     *,
+    function: ImportPath | None = None,
     timeout: float,
 ) -> TasksChangedInBulk:
     """Cancel, retry or delete all of a function's tasks in one state.
 
     ACTION is `cancel`, `retry` or `delete`. The command is recorded in the audit log.
 
+    Args:
+        function: In a queue of `django.tasks`, change only the tasks with this import path.
+
     Examples:
         microos task bulk retry mailer.send_mail failed
         microos task bulk cancel mailer.send_mail queued --yes
+        microos task bulk retry django.mysite.default failed --function mail.tasks.send_mail
     """
     from microos.task._tasks import STATES_BY_ACTION, change_all
 
@@ -496,8 +504,9 @@ async def bulk(
         raise RejectedError(f"cannot {action} tasks in the state {state!r}")
     if not await node.tasks.search(name, state=state, limit=1, timeout=timeout):
         return TasksChangedInBulk()
-    await features_of(node).task_auditor.record(action, name, f"all {state} tasks", timeout)
-    changed = await change_all(node.tasks, action, name, state, timeout)
+    which = f"all {state} tasks of {function}" if function else f"all {state} tasks"
+    await features_of(node).task_auditor.record(action, name, which, timeout)
+    changed = await change_all(node.tasks, action, name, state, timeout, function or "")
     if changed.spared:
         changed.notice = f"{changed.spared} spared, because {_WHY_SPARED[action]}"
     elif changed.given_up:

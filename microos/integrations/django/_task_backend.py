@@ -76,7 +76,7 @@ if sys.version_info >= (3, 14):
 else:
     _signature = signature
 
-OPTIONS = tuple(TaskOptions.__annotations__)
+OPTIONS = (*TaskOptions.__annotations__, "raises")
 """The parameters of `Service.task` that a backend's `OPTIONS` can set, in either case."""
 
 STATUSES = {
@@ -144,7 +144,9 @@ class MicroosTaskBackend(BaseTaskBackend):  # type: ignore[misc]
     Args:
         alias: The backend's name in `TASKS`.
         params: Its entry there. `OPTIONS` takes the options of `Service.task`, such as `ATTEMPTS`
-            (1 by default) or `TIMEOUT` (600 seconds), which apply to each queue.
+            (1 by default) or `TIMEOUT` (600 seconds), which apply to each queue. A task that
+            has failed is kept until you retry or delete it, unless `RAISES` lists its exception's
+            class or a base class.
 
     Example:
         >>> TASKS = {"default": {"BACKEND": "microos.integrations.django.MicroosTaskBackend"}}
@@ -462,6 +464,7 @@ def queue_service() -> Service:
 
 def _declare_queues(service: Service, alias: str, entry: Mapping[str, Any]) -> None:
     options = _task_options(entry.get("OPTIONS", {}))
+    expected_errors = _exception_classes(options.pop("raises", ()))
     queues = entry.get("QUEUES") or [base.DEFAULT_TASK_QUEUE_NAME]
     fingerprint = fingerprint_of(_describe_known_tasks())
     for queue in dict.fromkeys(queues):  # A queue may be listed twice.
@@ -471,6 +474,7 @@ def _declare_queues(service: Service, alias: str, entry: Mapping[str, Any]) -> N
             runner = declare(_new_runner(name, is_async=is_async))
             endpoint = getattr(runner, DECLARATION)
             endpoint.selectors.add(queue)
+            endpoint.expected_errors = expected_errors
             # A runner's own signature is the same in every release.
             endpoint.fingerprint = fingerprint
 
@@ -496,6 +500,14 @@ def _task_options(given: Mapping[str, Any]) -> dict[str, Any]:
     if options.get("retry_on") and "attempts" not in map(str.lower, given):
         raise ValueError("RETRY_ON has no effect with the default of one attempt; set ATTEMPTS too")
     return options
+
+
+def _exception_classes(raises: Any) -> tuple[type[Exception], ...]:
+    classes = tuple(raises) if isinstance(raises, tuple | list) else (raises,)
+    for each in classes:
+        if not (isinstance(each, type) and issubclass(each, Exception)):
+            raise TypeError(f"RAISES must be an exception class or a list of them, got {each!r}")
+    return classes
 
 
 def _new_runner(name: str, *, is_async: bool) -> Callable[..., Any]:

@@ -57,7 +57,7 @@ async def test_local_remote_and_nested_calls_return_the_result(app: App) -> None
         assert await node.call(microos.remote("prices.price", returns=int), "book") == 4
 
 
-async def test_keywords_reach_the_handler_even_if_they_name_an_option(app: App) -> None:
+async def test_keywords_that_name_an_option_can_reach_the_handler(app: App) -> None:
     shop = Service("shop")
 
     @shop.rpc
@@ -77,8 +77,8 @@ async def test_keywords_reach_the_handler_even_if_they_name_an_option(app: App) 
     node = await app.open()
     untyped = microos.remote("shop.find", returns=list[Any])
 
-    assert await node.call(find, key="a", skip=2) == ["a", 1, 2, 9]
-    assert await node.call(find, "a", timeout=0, version="0") == ["a", 1, 0, 0]
+    assert await node.with_options().call(find, key="a", skip=2) == ["a", 1, 2, 9]
+    assert await node.with_options(version="0").call(find, "a", timeout=0) == ["a", 1, 0, 0]
     assert await node.with_options(key="b").call(untyped, key="a", timeout=0) == ["a", 1, 0, 0]
     assert [n async for n in node.call(scale, by=3, numbers=numbers())] == [3, 6]
     with pytest.raises(NoMemberError):

@@ -53,7 +53,7 @@ async def test_a_selector_names_a_cluster(app: App) -> None:
     assert await node.call(BUY, cluster="us", fallback="any") == "1"
     with pytest.raises(NoMemberError, match="no instance in cluster 'us'"):
         await node.with_options(cluster="us").call(BUY)
-    assert await node.call(describe, cluster="us") == "us"
+    assert await node.with_options().call(describe, cluster="us") == "us"
     assert await node.call(describe, "us", cluster=node.cluster) == "us"
 
 

@@ -252,6 +252,63 @@ for handle in [enqueue(release.wrapped) for _ in range(4)]:
     assert check.wait(200) == 0, site.log
 
 
+def test_a_django_tasks_failures_neither_stop_nor_take_along_its_queue(site: Site) -> None:
+    tasks = """
+from orders.tasks import task
+
+@task
+def broken(padding): raise OSError("down")
+@task
+def flaky(): raise OSError("down")
+@task
+def stale(padding): raise KeyError("the order is gone")
+"""
+    script = """
+import contextlib, re, subprocess
+import microos
+from microos.integrations.django import node
+from microos.testing import eventually
+from failing import broken, flaky, stale
+
+def fail(task, *arguments):
+    result = task.enqueue(*arguments)
+    with contextlib.suppress(microos.RemoteError):
+        node.tasks.get(result.id).result(timeout=100)
+    result.refresh()
+    assert result.status == "FAILED"
+    return result
+
+def run(command):
+    command += " --node ./data"
+    return subprocess.run(command.split(), capture_output=True, text=True).stdout
+
+kept = fail(flaky)
+for _ in range(12):
+    assert fail(stale, "x" * 40_000).errors[0].exception_class is KeyError
+try:
+    for _ in range(12):
+        fail(broken, "x" * 40_000)
+except microos.LimitError as error:
+    retry, delete = re.findall("`(.*?)`", str(error))
+fail(flaky)
+
+eventually(lambda: delete in " ".join(run("microos doctor").split()), "doctor agrees", timeout=30)
+assert "changed" in run(delete + " --yes")
+fail(broken, "x" * 40_000)
+kept.refresh()
+assert kept.status == "FAILED"
+"""
+    settings = (site.path / "mysite/settings.py").read_text()
+    settings += 'TASKS["default"]["OPTIONS"] = {"RAISES": [LookupError]}\n'
+    site.write({"failing.py": tasks, "check.py": script, "mysite/settings.py": settings})
+    site.write({"orders/services.py": "import failing"})
+    site.variables["OPTIONS"] = '{"TASK": {"PROCESSES": 1, "QUOTA": 1048576}}'
+    site.start("gunicorn mysite.wsgi")
+    site.wait_ready()
+
+    site.run("python -m django shell -c 'import check'")
+
+
 @pytest.mark.parametrize("database", ["pool", "persistent"])
 def test_handlers_and_tasks_give_their_connections_back(
     database: str, site: Site, postgresql: str
