@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.sim, pytest.mark.slow]
 shop = microos.Service("shop")
 
 MOMENT = datetime(2100, 1, 1, tzinfo=UTC)
-VALUES = (None, True, False, 1, 1.5, "any", timedelta(1), MOMENT, ["a"], {})
+VALUES: list[Any] = [None, True, False, 1, 1.5, "any", timedelta(1), MOMENT, ["a"], {}]
 
 
 @shop.rpc
