@@ -302,6 +302,7 @@ def test_adding_rows_needs_no_quorum(site: Site) -> None:
 
 def test_a_site_that_is_mounted_in_another_application_relays_too(site: Site) -> None:
     site.variables |= environment_with(*REQUIREMENTS, "microos[fastapi]").variables
+    site.variables["MICROOS_DATA_DIR"] = str(site.path / "data")
     site.write({"host.py": HOST})
     site.run("python -m django migrate")
     site.start("uvicorn host:app")
