@@ -625,8 +625,7 @@ class Node(NodeHandle):
 
         Returns:
             A description of each kind of data that the backup lacks, which is also logged. That
-            includes Kafka's offsets, which aren't rewound, and any groups without consumers that
-            the restore has deleted. It is usually empty.
+            includes Kafka's offsets, which aren't rewound. It is usually empty.
 
         Raises:
             UnavailableError: If a quorum of voters didn't respond in time, or this node's disk is
