@@ -279,6 +279,7 @@ def _check_room_for_failures(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         for each in snapshot.tasks.counts
         if each.compensated and each.compensated >= each.failed - each.declared_errors
     }
+    cancelled = {each.name for each in snapshot.tasks.counts if each.cancelled_compensations}
     for name, fraction_used in sorted(snapshot.tasks.failures_used.items()):
         if fraction_used >= QUOTA_WARNING:
             path = snapshot.tasks.fullest_wrapped.get(name)
@@ -289,6 +290,8 @@ def _check_room_for_failures(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             if name not in compensated:  # Those can't be retried.
                 retry = f"`microos task bulk retry {selection}`"
                 advice = f"fix the cause and run {retry}, or {advice}"
+            if name in cancelled:
+                advice += ", and do the same for the `cancelled` compensations"
             yield Finding(
                 check="task_quota",
                 level="critical" if fraction_used > QUOTA_CRITICAL else "warning",
@@ -308,8 +311,8 @@ def _check_room_for_ids(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             level="critical" if fraction_used > QUOTA_CRITICAL else "warning",
             kind="cluster",
             subject="task.remembered_ids",
-            problem=f"the task IDs of the last hour use {min(fraction_used, 1):.0%} of "
-            "`task.remembered_ids`, beyond which enqueuing with a new `id` fails",
+            problem=f"the last hour's IDs of {snapshot.tasks.largest_id_user or 'delayed events'} "
+            f"use {min(fraction_used, 1):.0%} of their room, beyond which a new `id` is refused",
             advice="leave `id` out where a duplicate does no harm, or raise `task.remembered_ids` "
             "on the voters",
         )

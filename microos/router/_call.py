@@ -56,7 +56,7 @@ from microos.router._selection import OWN_CLUSTER, InstanceSelector, confined_to
 from microos.router._service import NO_NODES, RoutedService
 from microos.router._tags import SplitTags
 from microos.rpc.failure import load_of
-from microos.rpc.messages import FOR_PEERING, INHERITED, JSON, REPEATABLE, SAGA, ResponseFrame
+from microos.rpc.messages import FOR_PEERING, JSON, NO_FAILOVER, REPEATABLE, SAGA, ResponseFrame
 from microos.rpc.metadata import Metadata
 
 MARGIN_MIN = 0.002
@@ -218,7 +218,7 @@ class CallDispatcher:
         call._selector = selector
         call._streams = streams
         user = current_identity()
-        call._may_fail_over = not flags & INHERITED and (user is None or user.is_service)
+        call._may_fail_over = not flags & NO_FAILOVER and (user is None or user.is_service)
         # Someone else has chosen the deadline if an inherited one leaves less than half of our
         # timeout, or if the call is in JSON, which means that it comes from a gateway's client.
         is_imposed = deadline < now + timeout / 2 or bool(flags & JSON)

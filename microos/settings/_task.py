@@ -42,7 +42,8 @@ class TaskSettings(Section, frozen=True, kw_only=True):
     remembered_ids: _IdCount = limits.TASK_IDS
     """How many finished tasks keep their ID and outcome after their details had to make room. Each
     takes 25 bytes outside of the quota. As many generated IDs are remembered separately. If your
-    own IDs of the last hour exceed this, new ones are refused.
+    own IDs of the last hour exceed this, the rest count against the quota, and a function whose IDs
+    take an eighth of the free quota gets no new ones.
     """
 
     only: tuple[str, ...] = ()

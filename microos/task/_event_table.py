@@ -23,7 +23,7 @@ class DelayedEventTable:
         key = event_key(event.topic, event.id)
         if self._tasks.knows(key):
             return "ignored"
-        if request.has_own_id and not self._tasks.make_room_for_id(self._entry.uptime):
+        if request.has_own_id and not self._tasks.make_room_for_id("", self._entry.uptime):
             return "ids_full"
         record = TaskRecord(
             name=event.topic,

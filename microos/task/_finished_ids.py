@@ -32,6 +32,8 @@ _entry = Struct("<16sH?I")
 
 _bucket_number = Struct("<H")
 
+ID_SIZE = _entry.size + _bucket_number.size
+
 
 class FinishedIdsState(msgspec.Struct, array_like=True):
     buckets: dict[int, bytearray] = {}
@@ -56,6 +58,10 @@ class FinishedIds:
 
     def __len__(self) -> int:
         return len(self.state.order) // _bucket_number.size
+
+    def count_of(self, name: str) -> int:
+        """Return the number of a function's entries."""
+        return self.state.uses[self.numbers[name]] if name in self.numbers else 0
 
     def find(self, key: str) -> tuple[str, bool] | None:
         """Return a task's function and whether it succeeded, or None if it is unknown."""

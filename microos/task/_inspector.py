@@ -147,6 +147,8 @@ class TaskReading(msgspec.Struct, frozen=True, array_like=True):
     """How full the room for failures is, from 0 to 1 or beyond, for the fullest functions."""
     ids_used: float = 0.0
     """The same for the application's own IDs."""
+    largest_id_user: str = ""
+    """The function that has the most of those, or an empty string for delayed events."""
     fullest_wrapped: dict[str, str] = {}
     """For each Django queue in `failures_used`, the path of the task whose room that describes."""
 
@@ -298,6 +300,7 @@ class TaskInspector:
             backlog_size=table.state.limits.quota - table.free,
             failures_used={name: used for name, (used, _) in fullest_rooms.items()},
             fullest_wrapped={name: path for name, (_, path) in fullest_rooms.items() if path},
+            largest_id_user=table.largest_id_user(),
             ids_used=table.fraction_of_ids_used(self._store.uptime()),
             largest=largest,
             largest_size=table.backlogs[largest],

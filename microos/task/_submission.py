@@ -101,24 +101,26 @@ def room_error(
             f"{problem}: the failed tasks of {name} have filled their room; give them up with "
             f"`microos task bulk delete {name} failed` or, unless their compensations have run, "
             f"fix the cause and run `microos task bulk retry {name} failed` (both include any with "
-            "a declared error)",
+            "a declared error); if it is a compensation, do the same for the `cancelled` ones",
             reason="quota",
             largest=name,
         )
     if verdict == "ids_full":
         return LimitError(
-            f"{problem}: there is no room to remember another ID, because more than "
-            "`task.remembered_ids` were used within the last hour; try again later, leave the ID "
-            "out, or raise that setting on the voters",
+            f"{problem}: there is no room to remember another of its IDs, because those of the "
+            "last hour exceed `task.remembered_ids`; try again later, leave the ID out, or raise "
+            "that setting on the voters",
             reason="quota",
         )
-    return quota_error(problem, largest)
+    error = quota_error(problem, largest)
+    error.facts["backlog"] = name
+    return error
 
 
 def quota_error(problem: str, largest: str) -> LimitError:
     """Return the error for the verdict `full`, given `TaskVerdicts.largest`."""
     if not largest:
-        return LimitError(f"{problem}: it is too large for `task.quota`", reason="quota")
+        return LimitError(f"{problem}: it is too large for `task.quota`", reason="size")
     return LimitError(
         f"{problem}: too little of the task quota is left, and the largest backlog is that of "
         f"{largest}; add workers for it, give up its waiting or failed tasks with "

@@ -3,7 +3,7 @@
     waiting or running    never removed, and limited by `exceeds_share`
     failed                kept until it is retried or deleted, and limited by `_failures.py`
     finished              whole until `result_ttl`, or until its space is needed
-    remembered            only its ID and outcome (`_finished_ids.py`), outside of the quota
+    remembered            only its ID and outcome (`_finished_ids.py`); see `make_room_for_id`
 
 Under the rules of format 6 (see `TaskTableState.keeps_failures`), a failed compensation is part of
 the backlog, any other failure is finished, and IDs make room for newer ones at any age.
@@ -29,7 +29,7 @@ from microos._base import limits
 from microos._kernel.consensus.retention import RetentionClock
 from microos.task._commands import TaskLimits
 from microos.task._failures import Failures, is_unresolved
-from microos.task._finished_ids import FinishedIds, FinishedIdsState
+from microos.task._finished_ids import ID_SIZE, FinishedIds, FinishedIdsState
 from microos.task._record import (
     CANCELLED_DEPENDENCY,
     DECLARED_ERROR,
@@ -64,6 +64,13 @@ Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory 
 (IEEE/ACM Transactions on Networking, 1998).
 """
 
+DRAINING_SHARE_OF_FREE_SPACE = 15
+"""The same for what a task enqueues while its own function's backlog is crowded.
+
+Tasks that enqueue their own function, or each other's, would otherwise wait for room that only they
+can free.
+"""
+
 RUNNING_SHARE_OF_FREE_SPACE = 63
 """The same for steps and compensations, so that a full queue leaves its tasks room to finish."""
 
@@ -72,6 +79,9 @@ SAGAS_SHARE_OF_FREE_SPACE = 1 / 2
 
 In an outage, a whole backlog would otherwise stop halfway, and none would have room to finish.
 """
+
+IDS_SHARE_OF_FREE_SPACE = 1 / 8
+"""While `remembered_ids` is used up, a function gets no new IDs if its own take this part."""
 
 RESULTS_RESERVE = 1 / 8
 """The part of the space that the backlogs leave in which results outrank finished failures.
@@ -421,12 +431,13 @@ class TaskTable:
     def free(self) -> int:
         """The bytes of the quota that are unused, or that results would give up."""
         quota = self.state.limits.quota
-        return quota - self.backlog_size - self.failures.overflow(quota)
+        return quota - self.backlog_size - self.failures.overflow(quota) - self._ids_overflow
 
     @property
     def used(self) -> int:
         """The part of `size` that counts against the quota."""
-        return self.size - self.failures.size + self.failures.overflow(self.state.limits.quota)
+        overflow = self.failures.overflow(self.state.limits.quota) + self._ids_overflow
+        return self.size - self.failures.size + overflow
 
     def exceeds_share(self, key: str, task: TaskRecord, factor: int = SHARE_OF_FREE_SPACE) -> bool:
         """Return whether storing an unfinished task would exceed its function's share of the quota.
@@ -447,6 +458,10 @@ class TaskTable:
         # An account chooses its tasks' names, and would otherwise get a new share with each one.
         used = max(self.backlogs[task.name], self._account_backlogs[task.account])
         return growth > max(0, share - used)
+
+    def is_crowded(self, name: str) -> bool:
+        """Return whether a function's backlog takes half of its share, and so may soon fill it."""
+        return self.backlogs[name] >= SHARE_OF_FREE_SPACE / 2 * self.free
 
     def shorten_errors_if_full(self, key: str, task: TaskRecord) -> None:
         """Drop the details of a task's failures if its function has used up its share or room.
@@ -507,22 +522,44 @@ class TaskTable:
     def _id_memory(self) -> float:
         return min(ID_MEMORY_MIN, self.state.limits.result_ttl)
 
-    def make_room_for_id(self, now: float) -> bool:
-        """Return whether a new ID from the application fits, after forgetting old ones.
+    @property
+    def _ids_overflow(self) -> int:
+        """The bytes of the application's IDs that exceed their limit, and so use the quota."""
+        if not self.state.keeps_failures:
+            return 0
+        return max(0, len(self._own_ids) - self.state.limits.remembered_ids) * ID_SIZE
 
-        The IDs of the tasks that are stored already may still exceed the limit, but the quota
-        bounds their number.
+    def make_room_for_id(self, name: str, now: float) -> bool:
+        """Return whether a function's new ID from the application fits, after forgetting old ones.
+
+        One busy function can fill the table with IDs that mustn't be forgotten yet. Refusing all
+        IDs then would stop every other function too, so those may overflow into the quota, and we
+        only refuse a function that holds many itself.
+
+        Args:
+            name: Empty for a delayed event. Topics are too many to be told apart.
         """
         ids = self._own_ids
         if not self.state.keeps_failures or len(ids) < max(1, self.state.limits.remembered_ids):
             return True
         self._forget_excess(ids, now)
-        return not self._is_too_recent(ids, now)
+        return not self._is_too_recent(ids, now) or self._fraction_of_id_share(name) < 1
+
+    def _fraction_of_id_share(self, name: str) -> float:
+        # Counting the overflow a second time keeps it from taking over half of the free space,
+        # however many functions there are.
+        share = IDS_SHARE_OF_FREE_SPACE * (self.free - self._ids_overflow)
+        return self._own_ids.count_of(name) * ID_SIZE / share if share > 0 else inf
+
+    def largest_id_user(self) -> str:
+        """Return the function with the most own IDs, or an empty string for delayed events."""
+        return max(sorted(self._own_ids.numbers), key=self._own_ids.count_of, default="")
 
     def fraction_of_ids_used(self, now: float) -> float:
-        """Return about how much of the limit the IDs take that can't be forgotten yet."""
+        """Return about how close `largest_id_user` is to having its IDs refused, from 0 to 1."""
         recent = self._own_ids.estimate_newer(now - self._id_memory)
-        return recent / max(1, self.state.limits.remembered_ids)
+        fraction_of_table = recent / max(1, self.state.limits.remembered_ids)
+        return min(fraction_of_table, self._fraction_of_id_share(self.largest_id_user()))
 
     def _is_too_recent(self, ids: FinishedIds, now: float) -> bool:
         """Return whether the oldest ID must not be forgotten yet."""

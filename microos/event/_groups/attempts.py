@@ -15,7 +15,6 @@ Threads: node only.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NoReturn, Protocol
 
 import msgspec
@@ -24,6 +23,7 @@ import trio
 from microos._base.concurrency.task_pool import TaskPool
 from microos._base.encoding.codec import encode
 from microos._base.failures.exceptions import (
+    lacks_room,
     mark_as_request_error,
 )
 from microos._base.ordered_set import OrderedSet
@@ -35,8 +35,7 @@ from microos._kernel.execution.batches import BatchJob, BatchRunnerFactory
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._groups.delivery import EventDelivery
-from microos.event._log.kept import is_share_rejection
-from microos.event._log.publisher import handled_topic
+from microos.event._log.kept import group_tag
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import (
     EventRecord,
@@ -47,7 +46,7 @@ from microos.event._record import (
     packed_value,
 )
 from microos.event._topic import DurableSubscription
-from microos.rpc.messages import JSON
+from microos.rpc.messages import GROUP_SHIFT, JSON
 from microos.settings._shutdown import grace_period_of
 
 CLEANUP_TIMEOUT = 5.0
@@ -85,8 +84,8 @@ class Attempt(BatchJob):
     error: Exception | None = None
     """What the handler raised, with the message that a caller would receive."""
     has_timed_out = False
-    has_met_full_share = False
-    """Whether the handler failed because a group's share had no room for what it published."""
+    is_blocked = False
+    """Whether the handler failed for lack of room (`lacks_room`)."""
     is_withdrawn = False
     """Whether the attempt was cancelled before it reached the handler, so that it doesn't count."""
 
@@ -109,9 +108,6 @@ class Attempt(BatchJob):
         # The handlers that ran earlier in the batch mustn't use up this one's time.
         subscriber = runner.subscriber
         self.deadline = runner.now() + subscriber.timeout
-        # The tasks that the handler spawns inherit this, so we empty the topic when it returns.
-        topic = self.record.topic
-        token = handled_topic.set(lambda: topic)
         try:
             if isinstance(subscriber, MessageSubscriber):
                 await subscriber.handler(self._incoming_call(subscriber))
@@ -121,16 +117,12 @@ class Attempt(BatchJob):
                 self.has_succeeded = await subscriber.push(self.stored, self._span_fields())
                 self.is_withdrawn = not self.has_succeeded
         except MicroosError as error:
+            self.is_blocked = lacks_room(error)
             # The node's thread keeps this for a while. It gets a bare copy, or it would be the last
             # to let go of the handler's exception, and would run the application's finalizers.
-            self.has_met_full_share = is_share_rejection(error)
             self.error = _bare_copy(error)
         except Exception as error:
             self.error = error
-        finally:
-            topic = ""
-            with suppress(ValueError):  # A coroutine that is discarded ends in another context.
-                handled_topic.reset(token)
 
     def _span_fields(self) -> dict[str, Any]:
         return {
@@ -152,7 +144,7 @@ class Attempt(BatchJob):
             deadline=self.deadline,
             attempt=self.number,
             metadata=NO_METADATA,
-            flags=flags,
+            flags=flags | runner.group_flags,
             span=record.span,
             is_own=True,
             waits_until=self.deadline,
@@ -235,7 +227,7 @@ class AttemptOutcomes(Protocol):
     def failed(self, stored: StoredEvent, error: MicroosError) -> None: ...
 
     def blocked(self, stored: StoredEvent, error: MicroosError) -> None:
-        """The handler couldn't publish, because a group's share is full."""
+        """The handler has failed for lack of room."""
 
     def not_started(self, stored: StoredEvent) -> None:
         """The attempt doesn't count toward the retry limit."""
@@ -269,6 +261,7 @@ class AttemptRunner:
 
         For example, one may be waiting for a thread. The handler's thread removes its position.
         """
+        self.group_flags = group_tag(declared.group) << GROUP_SHIFT
         self.node_id = kernel.node_id
         self.now = kernel.runtime.clock.now
 
@@ -405,7 +398,7 @@ class AttemptRunner:
         never_started = attempt.withdraw()
         if never_started or self._leases.stopping.is_reached:
             self._outcomes.not_started(attempt.stored)
-        elif attempt.has_met_full_share and not attempt.has_timed_out:
+        elif attempt.is_blocked and not attempt.has_timed_out:
             self._outcomes.blocked(attempt.stored, error)
         else:
             self._outcomes.failed(attempt.stored, error)

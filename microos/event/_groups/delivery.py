@@ -343,11 +343,7 @@ class ConsumerCore:
         self._back_off(partition, event, until=now + delay)
 
     def blocked(self, stored: StoredEvent, reason: str, now: float) -> None:
-        """Redeliver an event whose handler has met a full share, without counting the attempt.
-
-        Nothing is wrong with the event. As dead letters, such events would fill our own share, and
-        one forgotten group's outage would spread to our topics and outlast its cause.
-        """
+        """Redeliver an event whose handler has lacked room, without counting the attempt."""
         partition, event = self._finish_with_error(stored, reason)
         event.undecodable_since = 0
         event.attempts -= 1

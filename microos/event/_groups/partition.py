@@ -62,7 +62,7 @@ class PendingEvent(msgspec.Struct, eq=False, gc=False):
     undecodable_since: int = 0
     """The Unix time since which it has waited for code that can decode it, or 0."""
     blocked_count: int = 0
-    """How many times its handler has met a full share on this consumer."""
+    """How many times its handler has lacked room on this consumer."""
 
     # Crashes.
     crashes: int = 0

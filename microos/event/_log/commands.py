@@ -30,8 +30,8 @@ class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The publisher's wall clock, which the logs of 0.6 lack."""
     spares_needed: bool = False
     """Always true in new entries. `state_machine.py` explains those of format 6 and earlier."""
-    cause: str = ""
-    """The topic of the event whose handler publishes these, if a full share has rejected them."""
+    cause: int = 0
+    """The `group_tag` of the handler that has caused these events, if they have lacked room."""
 
 
 class SetRetention(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -5,10 +5,10 @@
 
 from collections.abc import Mapping
 from shlex import quote
+from zlib import crc32
 
 import msgspec
 
-from microos.errors import LimitError, MicroosError, root_cause
 from microos.event._log.provenance import Position
 from microos.event._topic import matches_any
 
@@ -32,14 +32,9 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
         return self.used >= self.size
 
 
-FILLED_SHARE = "has filled its share of"
-"""Tells a share's rejection from a quota's. The Raft log passes on no facts of an error."""
-
-
-def is_share_rejection(error: MicroosError) -> bool:
-    """Return whether an operation, or a call that it made, has failed because a share is full."""
-    cause = root_cause(error)
-    return isinstance(cause, LimitError) and FILLED_SHARE in str(cause)
+def group_tag(group: str) -> int:
+    """Return the nonzero 32 bits that stand for a consumer group in the flags of a call."""
+    return crc32(group.encode()) or 1
 
 
 def share_advice(group: str) -> str:

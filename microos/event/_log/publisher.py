@@ -5,14 +5,14 @@ Threads: any.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextvars import ContextVar
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from microos._base.failures.exceptions import lacks_room
 from microos._kernel.consensus.retention import clamp_time
 from microos._kernel.consensus.sessions.session import NodeSession
-from microos._kernel.execution.handle import in_caller
+from microos._kernel.execution.handle import current_deadline, in_caller
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.batches import BatchWriter
 from microos.errors import LimitError, UncertainError
@@ -24,8 +24,8 @@ from microos.event._log.commands import (
     RetentionResult,
     SetRetention,
 )
-from microos.event._log.kept import is_share_rejection
 from microos.event._log.state_machine import EventStateMachine
+from microos.rpc.messages import GROUP_BITS, GROUP_SHIFT
 
 LINGER = 0.01
 """The minimum number of seconds between batches.
@@ -36,9 +36,6 @@ second. That would slow down lock and configuration updates, which use the same 
 
 TIMEOUT = 5.0
 """Seconds that the leader waits for `PausePublishing` to be committed."""
-
-handled_topic: ContextVar[Callable[[], str]] = ContextVar("microos_handled_topic", default=str)
-"""Returns the topic of the event whose durable handler is running, or an empty string."""
 
 
 class EventPublisher:
@@ -69,8 +66,9 @@ class EventPublisher:
             try:
                 return await self._batches.submit(records, records, timeout)
             except LimitError as error:
-                cause = handled_topic.get()()
-                if not (cause and is_share_rejection(error)) or now() >= deadline:
+                handler = current_deadline.get()
+                cause = (handler.inherited_flags & GROUP_BITS) >> GROUP_SHIFT if handler else 0
+                if not (cause and lacks_room(error)) or now() >= deadline:
                     raise
             # A handler may pass some full shares. A command has one cause, so we can't batch this.
             (result,) = await self._commit([records], deadline - now(), None, cause)
@@ -99,7 +97,7 @@ class EventPublisher:
         requests: list[Sequence[bytes]],
         timeout: float,
         session: NodeSession | None,
-        cause: str = "",
+        cause: int = 0,
     ) -> list[PublishResult]:
         batch = tuple(record for records in requests for record in records)
         wall = clamp_time(self._kernel.runtime.clock.wall())

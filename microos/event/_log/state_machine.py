@@ -63,7 +63,7 @@ from microos.event._log.commands import (
     ThinChunks,
 )
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
-from microos.event._log.kept import FILLED_SHARE, RemovedTopics, Share, share_advice
+from microos.event._log.kept import RemovedTopics, Share, group_tag, share_advice
 from microos.event._log.notifications import (
     ChunkExpired,
     ChunkRemoved,
@@ -337,7 +337,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         return PublishResult(tuple(positions))
 
     def _require_room(
-        self, records: list[EventRecord], encoded: tuple[bytes, ...], cause: str
+        self, records: list[EventRecord], encoded: tuple[bytes, ...], cause: int
     ) -> None:
         """Reject events if they would exceed a limit or quota.
 
@@ -360,7 +360,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 "ten minutes; reduce the publish rate or omit `id=`"
             )
 
-    def _require_space(self, new: list[tuple[EventRecord, int]], cause: str = "") -> None:
+    def _require_space(self, new: list[tuple[EventRecord, int]], cause: int = 0) -> None:
         """Reject events, given with their sizes, if the disks, a share or a quota lack room."""
         if new and self.is_paused:
             raise LimitError(
@@ -387,13 +387,13 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                     f"topic {topic!r} would exceed its quota of {quota} bytes ({used} in use); "
                     "increase the quota with `microos event retention` or wait for old events to "
                     "expire",
-                    reason="quota",
+                    reason="size" if size > quota else "quota",  # Then no wait would help.
                 )
 
-    def _require_room_to_keep(self, topic: str, cause: str) -> None:
+    def _require_room_to_keep(self, topic: str, cause: int) -> None:
         if group := self.full_group(topic, cause):
             raise LimitError(
-                f"cannot publish to {topic!r}: consumer group {group!r} {FILLED_SHARE} "
+                f"cannot publish to {topic!r}: consumer group {group!r} has filled its share of "
                 f"{self._full_shares[group].size} bytes with unhandled events and dead letters "
                 f"that it keeps beyond the retention policy; {share_advice(group)}",
                 reason="quota",
@@ -405,18 +405,18 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 "nothing was stored; retry later, or move the events to Kafka"
             )
 
-    def full_group(self, topic: str, cause: str = "") -> str:
+    def full_group(self, topic: str, cause: int = 0) -> str:
         """Return a group whose full share stops a topic, or an empty string.
 
         Args:
-            cause: The topic of the event whose handler is publishing. If that topic is stopped
-                itself, the handler passes every share. Otherwise its own could never empty, and two
-                groups that publish to each other would wait forever. It gets no new work, so what
-                it adds is limited by its backlog.
+            cause: The `group_tag` of the handler that is publishing, or whose callee is. If that
+                group's own share is full, it passes every share. Otherwise its own could never
+                empty, and two groups that publish to each other would wait forever. It gets no new
+                work, so what it adds is limited by its backlog.
         """
         if not is_broker_topic(topic):  # Platform events and dead letters are never refused.
             return ""
-        if cause and self.full_group(cause):
+        if cause and cause in map(group_tag, self._full_shares):
             return ""
         full = self._full_shares.items()
         return min((name for name, each in full if matches_any(each.patterns, topic)), default="")

@@ -23,10 +23,11 @@ from microos.task._commands import (
     FunctionSpec,
     ScheduledRun,
     ScheduleSpec,
+    SettleDelayedEvents,
     TaskLimits,
     TaskVerdicts,
 )
-from microos.task._record import CompensatedTask, id_of
+from microos.task._record import CompensatedTask, event_key, id_of
 from microos.task._schedules import WAITING_RUNS_MAX
 from microos.task._table import FAILED_RUNS_MAX, ID_MEMORY_MIN
 from microos.task._tasks import check_call, enqueue_error
@@ -231,7 +232,9 @@ def test_the_dependents_of_a_cancelled_task_are_finished(fate: str, keeps_failur
 @pytest.mark.slow
 def test_no_error_advises_what_would_lose_other_work() -> None:
     request = EnqueueTask("t", "django.site.default", b"", wrapped="app.send")
-    assert "bulk delete" not in str(enqueue_error(request, "failures_full", TaskVerdicts()))
+    advice = str(enqueue_error(request, "failures_full", TaskVerdicts()))
+    commands = re.findall(r"`microos task bulk delete [^`]*`", advice)
+    assert commands == ["`microos task bulk delete django.site.default failed --function app.send`"]
 
     with pytest.raises(TypeError, match="'delay' is both") as caught:
         check_call(remind, (7,), {"delay": 60})
@@ -329,8 +332,9 @@ def test_new_ids_are_refused_rather_than_recent_ones_forgotten(ttl: float) -> No
     for number in range(20):
         assert driver.enqueue(f"generated-{number}", has_own_id=False) == "done"
         driver.finish(f"generated-{number}")
+    assert driver.enqueue("another-function", name=OTHER) == "done"
     event = encode(EventRecord("reminder", "", "e", 0, "", b""))
-    assert driver.apply(DelayEvent(event, 1e6, has_own_id=True)) == "ids_full"
+    assert driver.apply(DelayEvent(event, 1e6, has_own_id=True)) == "done"
     driver.advance(min(ttl, ID_MEMORY_MIN) - 1)
     assert {driver.enqueue(id, size=9) for id in ids} == {"ignored"}
     assert driver.enqueue("new") == "ids_full"
@@ -339,6 +343,40 @@ def test_new_ids_are_refused_rather_than_recent_ones_forgotten(ttl: float) -> No
     driver.advance(2.0)
     assert driver.enqueue("new") == "done"
     assert driver.enqueue(ids[-1]) == ("done" if ttl == TTL else "ignored")
+
+
+def test_the_ids_of_many_functions_leave_room_for_tasks() -> None:
+    driver = Driver()
+    driver.limits = TaskLimits(2000, 24 * ID_MEMORY_MIN, remembered_ids=5)
+    driver.advance()
+    names = [f"mailer.send_{number}" for number in range(80)]
+    driver.register(1, *map(FunctionSpec, names))
+
+    verdicts = []
+    for name in names:
+        verdicts.append(driver.enqueue(name, name=name))
+        if verdicts[-1] == "done":
+            driver.finish(name, name=name)
+
+    assert list(dict.fromkeys(verdicts)) == ["done", "ids_full"]
+    assert driver.state_machine.tasks.used <= 2000
+    assert driver.enqueue("generated", has_own_id=False) == "done"
+
+
+def test_delayed_events_that_fill_the_room_for_ids_refuse_no_function() -> None:
+    driver = with_worker()
+    driver.limits = TaskLimits(2000, TTL, remembered_ids=5)
+    driver.advance()
+
+    for number in range(20):
+        event = encode(EventRecord("reminder", "", str(number), 0, "", b""))
+        if (verdict := driver.apply(DelayEvent(event, 1e6, has_own_id=True))) != "done":
+            break
+        key = event_key("reminder", str(number))
+        driver.execute(SettleDelayedEvents(((key, driver.state_machine.tasks[key].serial),)))
+
+    assert verdict == "ids_full"
+    assert driver.enqueue("task") == "done"
 
 
 # Through the public API.

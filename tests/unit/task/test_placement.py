@@ -14,7 +14,7 @@ import pytest
 
 from microos.discovery._eligibility import Standing
 from microos.task import _lifecycle
-from microos.task._commands import AdvanceTasks, FunctionSpec, PauseWorker
+from microos.task._commands import AdvanceTasks, ChangeTask, FunctionSpec, PauseWorker
 from microos.task._record import TaskRecord, decode_task, encode_task
 from tests.unit.task.driver import NAME, Driver
 
@@ -26,11 +26,17 @@ def spec(code: str = "old", **options: Any) -> FunctionSpec:
 
 
 def with_workers(*functions: FunctionSpec) -> Driver:
-    # Few results and no failures are kept, so checking the invariants stays cheap.
-    driver = Driver(quota=8000, keeps_failures=False)
+    # Few results are kept, so checking the invariants stays cheap.
+    driver = Driver(quota=8000)
     for session, function in enumerate(functions, 1):
         driver.register(session, function)
     return driver
+
+
+def finish_and_delete(driver: Driver, id: str, kind: str) -> None:
+    """End a task's only attempt. Failures that piled up would get new tasks refused."""
+    driver.finish(id, kind, error="error")
+    assert driver.apply(ChangeTask(id, NAME, "delete")) == "done"
 
 
 def trickle(driver: Driver, tasks: int, outcome: Callable[[str], str]) -> Counter[str]:
@@ -41,7 +47,7 @@ def trickle(driver: Driver, tasks: int, outcome: Callable[[str], str]) -> Counte
         driver.enqueue(id)
         worker = driver[id].worker
         taken[worker] += 1
-        driver.finish(id, outcome(worker), error="error")
+        finish_and_delete(driver, id, outcome(worker))
         driver.advance(10.0)
     return taken
 
@@ -145,11 +151,11 @@ def under_backlog(*failure_rates: float) -> list[int]:
         for index, rate in enumerate(failure_rates):
             while running := driver.running(index + 1):
                 taken[index] += 1
-                driver.enqueue(next(ids))
+                assert driver.enqueue(next(ids)) == "done"
                 if random.random() >= rate:
                     succeeding += running
                     break
-                driver.finish(running[0], "failed")
+                finish_and_delete(driver, running[0], "failed")
         driver.advance(1.0)
         for id in succeeding:
             driver.finish(id)

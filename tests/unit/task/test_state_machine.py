@@ -461,7 +461,7 @@ def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
             return register if rng.random() < 0.8 else PauseWorker(rng.randrange(9), 0)
     task = driver.state_machine.tasks.get(task_key(name, id))
     kinds: Any = "succeeded failed rejected crashed interrupted unstarted expired"
-    kinds += " unfit undeclared"
+    kinds += " unfit undeclared blocked"
     outcome = AttemptOutcome(rng.choice(kinds.split()), "error", bytes(500), "", time)
     return FinishAttempt(id, name, task.fence if task else 0, outcome)
 

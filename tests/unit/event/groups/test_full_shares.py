@@ -62,6 +62,38 @@ def test_handlers_publish_past_the_shares_that_stop_their_own_topic() -> None:
     run_cluster(scenario, 1, seeds=1, services=lambda _: services)
 
 
+def test_the_services_that_a_handler_calls_publish_past_its_share_too() -> None:
+    done: list[str] = []
+    orders, billing = Service("orders"), Service("billing")
+
+    @billing.rpc
+    async def announce() -> None:
+        await microos.current_node().events.topic("order.billed", str).publish("follow-up")
+
+    @billing.rpc
+    async def bill() -> None:
+        await microos.current_node().call(announce)
+
+    @orders.on("order.*", group="orders", durable=True)
+    async def handle(value: str) -> None:
+        if value != "follow-up":
+            await microos.current_node().call(bill)
+            done.append(value)
+
+    async def scenario(cluster: Cluster) -> None:
+        done.clear()
+        await fill_shares(cluster, "order.placed")
+        await redeploy(cluster, billing)
+        with pytest.raises(microos.RemoteError, match="has filled its share"):
+            await cluster[0].call(bill)
+
+        await redeploy(cluster, orders, billing)
+
+        await cluster.wait_until(lambda: len(done) == 12, 10.0)
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: [orders, billing])
+
+
 def test_two_groups_that_publish_to_each_other_empty_their_shares() -> None:
     done: list[str] = []
     services = [relay("orders", "paid", "placed", done), relay("payments", "placed", "paid", done)]
