@@ -285,8 +285,8 @@ class Events(Handle):
         Raises:
             ValueError: If `topic` is invalid, or `after` is combined with `offset` or `reverse`.
             RejectedError: With the reason `expired`, if events on the topic that followed a nonzero
-                `after` may have expired, or if `after` is beyond the end of the log. To go on,
-                pass `error.facts["position"]` as `after`.
+                `after` may have expired, or if a rebuild or a restore has replaced its log. To go
+                on, pass `error.facts["position"]` as `after`.
             UnauthorizedError: If the caller isn't allowed to read the topic.
             UnavailableError: If the timeout expires, the event store is unreachable, or no node
                 can read some of the events.

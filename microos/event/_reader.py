@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 from microos._base.security.access import actor
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import pack_position
+from microos._base.types import unpack_position
 from microos._base.values import Codec
 from microos._kernel.execution.handle import in_caller, in_node, in_node_now
 from microos._kernel.execution.iterator import ClosableIterator, Release
@@ -17,6 +17,7 @@ from microos._kernel.kernel import Kernel
 from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.event._log.chunk import EventFilter
 from microos.event._log.follower import RETRY_DELAY, next_page
+from microos.event._log.provenance import epoch_of, event_position
 from microos.event._record import (
     Event,
     StoredEvent,
@@ -100,6 +101,8 @@ class StoreReads:
         Raises:
             RejectedError: If the next events may have expired, or the position is another log's.
         """
+        if (shared := await self._last_shared(after)) is not None:
+            raise _foreign_position_error(after, shared)
         page = await self.read(after, event_filter)
         if after and page.missed:
             # A search can only get past a gap by jumping to its end, so return the events that
@@ -107,30 +110,47 @@ class StoreReads:
             if kept := [each for each in page.events if each.position <= page.missed]:
                 return kept
             raise _gap_error(event_filter, after, page.missed)
-        if page.position == after and await self._is_foreign(after):
-            raise _foreign_position_error(after)
         return page.events
 
-    async def resume_subscription(self, after: int) -> RejectedError | None:
-        """Return the error to report if a position is another log's. This outlasts any outage."""
+    async def resume_subscription(self, after: int) -> int | None:
+        """Return where to go on if a position is another log's. This outlasts any outage."""
+        return await self._outlasting_outages(partial(self._last_shared, after))
+
+    async def _outlasting_outages(self, operation: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
-                return _foreign_position_error(after) if await self._is_foreign(after) else None
+                return await operation()
             except (UnavailableError, UncertainError):
                 await self._clock.sleep(RETRY_DELAY)
 
-    async def _is_foreign(self, position: int) -> bool:
-        """Return whether the log has yet to reach a position, as after a cluster was rebuilt.
+    async def _describe_log(self) -> EventPage:
+        return await self.store.search(EventFilter(), limit=0)
 
-        A reader that waited for the log to get there would skip all events until then.
+    async def _last_shared(self, position: int) -> int | None:
+        """Return where to go on if a rebuild or a restore has replaced a position's log, or None.
+
+        A reader that went on from there would skip our events before it, and wouldn't know that the
+        other log had more (`event/_log/provenance.py`).
         """
-        if not position or position <= await self.store.end():
-            return False
-        await self._kernel.log.barrier(timeout=BARRIER_TIMEOUT)  # This node may merely lag.
-        # A restore shortens the log too, but the events of its new epoch follow all earlier ones.
-        group = await self._kernel.log.wait_joined(self._clock.now() + BARRIER_TIMEOUT)
-        epoch_start = pack_position(group.state_machines.epoch, 0)
-        return position > max(epoch_start, await self.store.end())
+        if not epoch_of(position):
+            return None  # This precedes the events of every log.
+        log = await self._describe_log()
+        if position > log.position:
+            await self._kernel.log.barrier(timeout=BARRIER_TIMEOUT)  # This node may merely lag.
+            log = await self._describe_log()
+
+        # Find the last event before the position, if the log was cut off there.
+        if position <= log.position:
+            last = next(
+                (jump.last for jump in log.jumps if jump.last < position < jump.start), None
+            )
+            if last is None:
+                return None
+        else:
+            group = await self._kernel.log.wait_joined(self._clock.now() + BARRIER_TIMEOUT)
+            last = log.position if epoch_of(log.position) < group.state_machines.epoch else 0
+        # If a restore has undone the rest of its epoch, the reader has seen all that comes before.
+        return last if epoch_of(last) == epoch_of(position) else 0
 
     def readable(self, events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
         """Filter out the events that the caller isn't allowed to read."""
@@ -153,7 +173,8 @@ class StoreReads:
             # Check in every round, because the caller may have lost its permission while waiting.
             require_subscribable(self._access, event_filter.patterns)
             if cursor.timeline != self.timeline:
-                cursor = self._rewound_to_fork(cursor)
+                cursor = await self._rewound_to_fork(cursor)
+                continue  # The timeline may have changed again.
 
             page = None
             with (
@@ -176,15 +197,22 @@ class StoreReads:
             if events:
                 return events, cursor
 
-    def _rewound_to_fork(self, cursor: LogCursor) -> LogCursor:
+    async def _rewound_to_fork(self, cursor: LogCursor) -> LogCursor:
         """Return where a cursor from an earlier timeline continues in the current one."""
         # The new timeline reuses the positions from the fork on, so a cursor that stayed beyond the
         # fork would skip events.
-        last_shared = self._kernel.state_machines.forked_at - 1
-        position = min(cursor.position, last_shared)
-        return LogCursor(
-            position, self.timeline, cursor.known_gap and min(cursor.known_gap, position)
-        )
+        timeline = self.timeline
+        fork = self._kernel.state_machines.forked_at
+        log = await self._outlasting_outages(self._describe_log)
+        # A client may have read from the new timeline before it heard of it. If that one has jumped
+        # since the fork, the position tells, and we needn't repeat those events.
+        starts = [jump.start for jump in log.jumps if jump.entry >= fork]
+        if starts and starts[-1] <= cursor.position <= log.position:
+            return cursor._replace(timeline=timeline)
+        if epoch_of(fork):
+            fork = event_position(log.jumps, *unpack_position(fork))
+        position = min(cursor.position, fork - 1)
+        return LogCursor(position, timeline, cursor.known_gap and min(cursor.known_gap, position))
 
     def report_evicted(self, page: EventPage, event_filter: EventFilter) -> None:
         if page.evicted:
@@ -212,8 +240,8 @@ class EventReader(ClosableIterator[Event[T]]):
     A subscription doesn't keep events from expiring. If some may have been removed before it has
     read them, iterating raises `RejectedError` with the reason `expired`, whose `facts["position"]`
     is the newest that may be missing. To accept the gap, catch that inside the `async with` block,
-    and iterate again. An `after` beyond the end of the log raises the same error with the position
-    0, and the subscription goes on with the oldest retained event.
+    and iterate again. An `after` from a log that a rebuild or a restore has replaced raises the
+    same error, and the subscription goes on after the error's position, which may be 0.
 
     Don't instantiate this class yourself.
 
@@ -232,11 +260,16 @@ class EventReader(ClosableIterator[Event[T]]):
         self._filter = event_filter
         self._codec = codec
         self._starts_at_end = after is None
-        self._cursor = LogCursor(after or 0, reads.timeline, known_gap=after or None)
+        self._cursor = self._cursor_at(after or 0)
         self._pending: deque[StoredEvent] = deque()
         self._subscription: BrokerSubscription | None = None
         self._start_error: RejectedError | None = None
         """What the first read raises. Raising it any earlier would end the subscription."""
+
+    def _cursor_at(self, after: int) -> LogCursor:
+        # Only a reader that names neither a position nor a time asks for whatever is retained.
+        known_gap = after if after or self._filter.since else None
+        return LogCursor(after, self._reads.timeline, known_gap)
 
     async def _acquire(self) -> Release | None:
         if broker := self._reads.broker_for(self._filter, self._cursor.position):
@@ -248,9 +281,9 @@ class EventReader(ClosableIterator[Event[T]]):
         if self._starts_at_end:
             end = await self._reads.store.end()
             self._cursor = LogCursor(end, self._cursor.timeline, known_gap=end)
-        elif error := await self._reads.resume_subscription(self._cursor.position):
-            self._start_error = error
-            self._cursor = LogCursor(0, self._reads.timeline)
+        elif (shared := await self._reads.resume_subscription(self._cursor.position)) is not None:
+            self._start_error = _foreign_position_error(self._cursor.position, shared)
+            self._cursor = self._cursor_at(shared)
         return None
 
     @in_caller
@@ -285,22 +318,26 @@ class EventReader(ClosableIterator[Event[T]]):
 
 def _gap_error(event_filter: EventFilter, after: int, newest: int) -> RejectedError:
     # The log remembers only so much of what it has removed, so it errs on the side of reporting.
+    since = event_filter.since
+    start = f"since the Unix time {since:.0f}" if since and not after else f"after position {after}"
     return RejectedError(
-        f"events on {event_filter.patterns[0]!r} after position {after} may have expired, up to "
-        f"position {newest}; to go on without them, read again with after={newest}; to miss none, "
-        "use a handler with durable=True",
+        f"events on {event_filter.patterns[0]!r} {start} may have expired, up to position "
+        f"{newest}; to go on without them, read again with after={newest}; to miss none, use a "
+        "handler with durable=True",
         reason="expired",
         position=newest,
     )
 
 
-def _foreign_position_error(after: int) -> RejectedError:
+def _foreign_position_error(after: int, shared: int) -> RejectedError:
+    advice = "to read all retained events, read again with after=0"
+    if shared:
+        advice = f"to go on with the events since the restore, read again with after={shared}"
     return RejectedError(
-        f"position {after} is beyond the end of the event log, so it comes from another cluster or "
-        "from before this one was rebuilt; to go on with the oldest retained event, read again "
-        "with after=0",
+        f"position {after} is not in this event log, so it comes from another cluster or from "
+        f"before a rebuild or a restore, and the events that followed it may be lost; {advice}",
         reason="expired",
-        position=0,
+        position=shared,
     )
 
 

@@ -20,7 +20,7 @@ import msgspec
 from microos.errors import UnavailableError
 from microos.event._log.chunk import EventFilter
 from microos.event._log.kept import Share
-from microos.event._log.provenance import EventPeriod, Provenance
+from microos.event._log.provenance import EventPeriod, Jump, Provenance
 from microos.event._record import EventRecord, StoredEvent
 
 if TYPE_CHECKING:
@@ -82,7 +82,8 @@ class EventPage(msgspec.Struct, frozen=True, array_like=True):
     status: LogStatus | None = None
     """Only set for `ReadEventsRequest.asks_for_status`."""
     periods: tuple[EventPeriod, ...] = ()
-    """Only set for a search with a limit of 0."""
+    jumps: tuple[Jump, ...] = ()
+    """Like `periods`, these are only set for a search with a limit of 0."""
 
     @property
     def has_news(self) -> bool:

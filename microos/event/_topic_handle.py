@@ -260,8 +260,8 @@ class Topic(Handle, Generic[T]):
         declare a handler with `Service.on` and `durable=True`.
 
         Args:
-            since: If given, replay the events from this Unix time onward that are still retained.
-                Pass 0 to replay all of them.
+            since: If given, replay the events from this Unix time onward, and report it if some may
+                have expired, except on Kafka. Pass 0 to replay whatever is retained.
             after: If given, resume after this `Event.position`, and report any gap since. Pass 0
                 to start at the oldest retained event. Kafka doesn't support this.
             origin: If given, yield only events published by this service or node.

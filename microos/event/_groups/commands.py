@@ -146,6 +146,8 @@ class LeaveGroup(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     group: _Name
     consumer: int
+    end: _Position = 0
+    """The position of the newest event, or 0 if it is unknown, as in format 6 and earlier."""
 
 
 class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -107,7 +107,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     standbys: list[Standby] = []
     loss: GroupLoss = GroupLoss()
     left_at: int = 0
-    """The position of the Raft log entry in which a consumer last left. Later events exceed it."""
+    """The position of the newest event when a consumer last left."""
     letters_missing_since: float | None = None
     """The Unix time from which a restore has erased dead letters that only a broker still has."""
 

@@ -93,6 +93,9 @@ from microos.event._record import PARTITIONS, StoredEvent, decode_record
 from microos.event._store import EVICTED
 from microos.event._topic import PLATFORM_PREFIX, DurableSubscription
 
+END_TIMEOUT = 1.0
+"""Seconds for which a consumer that is leaving waits to learn where the log ends."""
+
 
 class _LostMembership(NamedTuple):
     """A membership whose session was lost, but which the group may still list."""
@@ -181,7 +184,8 @@ class LogConsumer(GroupConsumer):
                     await self._dispatch_loop(core, session, dispatcher)
                     nursery.cancel_scope.cancel()
 
-                await self._submit(session, LeaveGroup(declared.group, self._number))
+                leave = LeaveGroup(declared.group, self._number, await self._end_if_known())
+                await self._submit(session, leave)
             finally:
                 self._transition("end")
                 self.core = None
@@ -195,6 +199,12 @@ class LogConsumer(GroupConsumer):
                 for consumer in self._context.consumers:
                     consumer.notify()
                 unregister()
+
+    async def _end_if_known(self) -> int:
+        """Return `LeaveGroup.end`. Without it, a topic that is added later just begins earlier."""
+        with suppress(MicroosError), self._kernel.runtime.clock.timeout(END_TIMEOUT):
+            return await self._context.store.end()
+        return 0
 
     async def _release_lost_partitions(self, lost: _LostMembership) -> None:
         # A new Raft leader restarts the TTL of every session. So after an outage, a session that

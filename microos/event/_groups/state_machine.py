@@ -185,8 +185,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 group = self.groups[command.group]
                 # One that has crashed, or that a backup has brought back, stopped long before we
                 # remove it, so only an orderly departure counts.
-                if self._clock is not None and group.consumer(consumer) is not None:
-                    group.left_at = pack_position(stamp.epoch, stamp.index)
+                if group.consumer(consumer) is not None:
+                    group.left_at = max(group.left_at, command.end)
                 self._remove(command.group, {consumer}, stamp, events)
                 return GroupCommandApplied()
             case CommitOffsets():

@@ -252,7 +252,7 @@ class EventLog:
 
         # Ask for this last, because events may also be removed during the scan.
         state = self.state_machine
-        missed = state.missed(event_filter.patterns, after)
+        missed = state.missed(event_filter.patterns, after, event_filter.since)
         return EventPage(tuple(events), position, evicted, state.expired, missed=missed)
 
     async def _wait_until_removed(self, after: int) -> None:
@@ -290,6 +290,7 @@ class EventLog:
                 provenance=state.provenance,
                 forgotten=state.forgotten,
                 periods=state.periods,
+                jumps=state.jumps,
             )
         results = _SearchResults(limit=limit, offset=offset)
         start = end + 1 if reverse else 0

@@ -1,9 +1,9 @@
 """Records which cluster has published which part of an event log.
 
 A position only identifies an event together with the cluster that published it, because a rebuilt
-cluster counts from the start again. Restoring a backup with events then puts the old cluster's
-positions in front of the new one's, whereas restoring one without events doesn't. The epoch rises
-either way, so each restore has to record what it brought.
+cluster counts its epochs from the start again. Restoring a backup with events then puts the old
+cluster's positions in front of the new one's, whereas restoring one without events doesn't. The
+epoch rises either way, so each restore has to record what it brought.
 
     epoch        1          2          3          4
     log     [ cluster A ][ A ... ]            [ cluster B ...
@@ -15,6 +15,11 @@ clusters rely on that to tell how much of the log they have copied (`_peering/of
 Voters whose disks are rolled back break that rule, because they reuse positions without knowing it.
 So the log also lists its periods, as `raft/lineage.py` does for the Raft log. A reader that has
 seen other periods can then tell where the two sequences fork.
+
+An application has nothing but a number when it resumes a subscription, so that number has to tell
+us whether it is from this log. Each epoch's positions therefore begin at a random point, and the
+log lists the ranges that it has jumped over. Another log's position almost certainly lies in one of
+those, or beyond the end: the odds against it are `SHIFT_MAX` to the length of our log.
 """
 
 from typing import Annotated
@@ -22,7 +27,7 @@ from typing import Annotated
 import msgspec
 
 from microos._base import limits
-from microos._base.types import INDEX_BITS
+from microos._base.types import INDEX_BITS, pack_position
 
 RESTORES_MAX = 64
 """How many backups of backups we remember. The events of earlier ones have long expired."""
@@ -31,12 +36,39 @@ PERIODS_MAX = 256
 PERIODS_KNOWN = 8
 """How many periods a log remembers, and how many a reader does."""
 
+SHIFT_MAX = 1 << 36
+"""An epoch's positions exceed its Raft indexes by less than this, a quarter of their range."""
+
 Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 ClusterIdText = Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
 
 
 def epoch_of(position: int) -> int:
     return position >> INDEX_BITS
+
+
+class Jump(msgspec.Struct, frozen=True, array_like=True):
+    """The positions that a log has left out before the first event of an epoch."""
+
+    last: Position
+    """The position of the event before the jump, or 0."""
+    start: Position
+    """The position that goes with the epoch's Raft index 0."""
+    entry: Position
+    """The Raft log entry of the event after the jump, as `pack_position` numbers it."""
+
+    @classmethod
+    def into(cls, epoch: int, index: int, last: int, entropy: int) -> "Jump":
+        # Events without a key are partitioned by position, which a round number leaves as it is.
+        start = pack_position(epoch, (entropy << 8) % SHIFT_MAX)
+        return cls(last, start, pack_position(epoch, index))
+
+
+def event_position(jumps: tuple[Jump, ...], epoch: int, index: int) -> int:
+    """Return the lowest position that an event can have if it is in this Raft log entry."""
+    if jumps and epoch_of(jumps[-1].start) == epoch:
+        return jumps[-1].start + index
+    return pack_position(epoch, index)
 
 
 class EventPeriod(msgspec.Struct, frozen=True, array_like=True):

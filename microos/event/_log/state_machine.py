@@ -12,8 +12,8 @@ to files before taking a snapshot (`event/_log/chunk_store.py`), and can rebuild
 from the Raft log.
 
 Positions increase monotonically over the life of the cluster. An event's position is normally the
-index of its Raft log entry. Because one entry can contain many events, the actual position is the
-greater of that index and the previous event's position plus one.
+index of its Raft log entry, plus a random number for each epoch (`provenance.py`). One entry can
+contain many events, so the actual position is the greater of that and the previous one plus one.
 
 Only commands make chunks expire, so every node agrees on them. If nobody publishes, the leader
 sends `ExpireEvents`, which also accounts for downtime (`_kernel/consensus/retention.py`). An
@@ -31,7 +31,7 @@ Threads: node only.
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import islice, pairwise
 from math import inf
 from operator import attrgetter
@@ -40,7 +40,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.hashing import xxh3
-from microos._base.types import SessionId, pack_position
+from microos._base.types import SessionId
 from microos._kernel.consensus.retention import ClockReading, RetentionClock
 from microos.errors import ConflictError, LimitError, OverloadedError, RemoteProtocolError
 from microos.event._log.chunk import EventChunk, decode_chunk
@@ -63,7 +63,7 @@ from microos.event._log.commands import (
     ThinChunks,
 )
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
-from microos.event._log.kept import RemovedTopics, Share, group_tag, share_advice
+from microos.event._log.kept import Share, group_tag, share_advice
 from microos.event._log.notifications import (
     ChunkExpired,
     ChunkRemoved,
@@ -74,9 +74,14 @@ from microos.event._log.notifications import (
 )
 from microos.event._log.provenance import (
     PERIODS_MAX,
+    RESTORES_MAX,
     EventPeriod,
+    Jump,
     Provenance,
+    epoch_of,
+    event_position,
 )
+from microos.event._log.removed import Removal, RemovedTopics
 from microos.event._record import EventRecord, StoredEvent, decode_record, is_redelivery, key_hash
 from microos.event._topic import is_broker_topic, matches_any
 from microos.raft.entry import CommandStamp
@@ -127,6 +132,7 @@ class _EventLogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     removed: RemovedTopics = msgspec.field(default_factory=RemovedTopics)
     periods: tuple[EventPeriod, ...] = ()
     period_term: tuple[int, int] = (0, 0)
+    jumps: tuple[Jump, ...] = ()
 
 
 class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
@@ -191,6 +197,8 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """The latest periods, oldest first. The events of format 6 and earlier belong to none."""
         self._period_term = state.period_term
         """The epoch and the term of the last one."""
+        self.jumps = state.jumps
+        """The latest ones, oldest first. An epoch that began in format 6 or earlier has none."""
         self._copy_offsets = dict(state.copy_offsets)
         """By peering. They outlive it, so that adding it again copies no event twice."""
         self.provenance = state.provenance
@@ -244,7 +252,15 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self._expire_chunks(stamp, events)  # Retention applies even to a rejected command.
 
     def _start_sparing(self) -> None:
-        self.thinned = self._removed.others = self.expired
+        self.thinned = self.expired
+        self._removed.others = self._removed_by_format_6()
+
+    def _removed_by_format_6(self) -> Removal:
+        # Nobody has noted their timestamps, but they precede those of the events that are left.
+        if self.closed or len(self.open):
+            earliest = self.closed[0].earliest if self.closed else self._times[0]
+            return Removal(self.expired, earliest - 1)
+        return Removal(self.expired, self._times[1])
 
     def ensure_clock(self, stamp: CommandStamp) -> RetentionClock:
         """Return the clock, after letting it take over from log time at `stamp` if need be."""
@@ -431,9 +447,12 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
 
     def _append(self, event: EventRecord, data: bytes, stamp: CommandStamp) -> int:
         """Add an event to the open chunk, or to a new one if need be, and return its position."""
+        if epoch_of(self.last) < stamp.epoch and self.thinned is not None:
+            jump = Jump.into(stamp.epoch, stamp.index, self.last, entropy=xxh3(data, stamp.time))
+            self.jumps = (*self.jumps, jump)[-RESTORES_MAX:]
         # An event takes the position of its Raft log entry. One entry can hold many events, though,
         # so if that position has been passed, the event takes the next free one.
-        position = max(pack_position(stamp.epoch, stamp.index), self.last + 1)
+        position = max(event_position(self.jumps, stamp.epoch, stamp.index), self.last + 1)
         self.last = position
         stored = StoredEvent(position, key_hash(event.key, position), data)
         if (stamp.epoch, stamp.term) != self._period_term and self.thinned is not None:
@@ -529,11 +548,21 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         index = bisect_left(self.closed, closed.last, key=_last_of)
         return index < len(self.closed) and self.closed[index].digest == closed.digest
 
-    def missed(self, patterns: tuple[str, ...], after: int) -> int:
-        """Return the position of the newest removed event after another, or 0 if there is none."""
+    def missed(self, patterns: tuple[str, ...], after: int, since: float = 0.0) -> int:
+        """Return the newest removed position after another and since a Unix time, or else 0."""
         if self.thinned is None:
-            return self.expired if self.expired > after else 0
-        return self._removed.newest(patterns, after)
+            return self.expired if self._removed_by_format_6().follows(after, since) else 0
+        return self._removed.newest(patterns, after, since)
+
+    def _note_removed(self, newest: Mapping[str, int], chunks: Iterable[ClosedChunk]) -> None:
+        """Remember each topic's newest removed event, which is in these chunks or the open one."""
+        first_open = self.open.bounds[0] if len(self.open) else inf
+        times = {topic: self._times[1] for topic, at in newest.items() if at >= first_open}
+        for closed in chunks:
+            for topic in closed.topics:
+                if newest.get(topic, 0) >= closed.first:
+                    times[topic] = max(times.get(topic, 0), closed.latest)
+        self._removed.add({each: Removal(at, times.get(each, 0)) for each, at in newest.items()})
 
     def _thin(self, command: ThinChunks, stamp: CommandStamp, events: list[object]) -> None:
         """Replace chunks, unless another leader or a restore has got there first."""
@@ -550,7 +579,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         self.closed = deque([*expired[:start], *new, *islice(self.closed, end, None)])
         self._expired_count += len(new) - len(old)
         self.thinned = max(self.thinned, min(command.until, self.expired))
-        self._removed.add(command.removed, self._now(stamp) / SECOND)
+        self._note_removed(command.removed, old)
 
         oldest = self._cutoff(stamp, self.retention.seconds * SECOND)
         events += [ChunkRemoved(each, each.time < oldest) for each in old if not self.has(each)]
@@ -591,7 +620,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         """
         if self.thinned is None:
             self._start_sparing()
-        self._removed.add(removed, 0.0 if self.clock is None else self.clock.time)
+        self._note_removed(removed, self.closed)
         state = msgspec.structs.replace(
             self.dump(),
             closed=tuple(closed),
@@ -607,8 +636,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
         for closed in removed:
             self.forgotten = max(self.forgotten, closed.last)
             if self.thinned is not None:  # The entries of format 6 must replay as they did.
-                now = 0.0 if self.clock is None else self.clock.time
-                self._removed.add(dict.fromkeys(closed.topics, closed.last), now)
+                self._note_removed(dict.fromkeys(closed.topics, closed.last), [closed])
             if closed.last > self.expired:
                 self._deduct(closed)
             else:
@@ -697,6 +725,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             self._removed,
             self.periods,
             self._period_term,
+            self.jumps,
         )
 
     def check(self) -> None:

@@ -401,33 +401,6 @@ def test_a_search_after_a_position_returns_what_is_kept_and_then_reports_the_gap
     run_cluster(scenario, 1, services=lambda _: [Handler("mailer").service], seeds=1)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("reader", [0, 1], ids=["member", "client"])
-def test_a_position_beyond_the_end_is_reported_unless_a_restore_explains_it(reader: int) -> None:
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.open(1, client=True)
-        await cluster.ready()
-        backup = await cluster[0].backup()
-        await publish(cluster[0], [0])
-        events = cluster[reader].events
-        (last,) = await cluster[0].events.search("order.placed")
-        beyond = last.position + 1000
-
-        with pytest.raises(microos.RejectedError, match="beyond the end"):
-            await events.search("order.placed", after=beyond)
-        async with events.topic("order.placed").subscribe(after=beyond) as subscription:
-            await publish(cluster[0], [1])
-            with pytest.raises(microos.RejectedError) as raised:
-                await anext(subscription)
-            assert (raised.value.reason, raised.value.facts["position"]) == ("expired", 0)
-            assert [(await anext(subscription)).id for _ in range(2)] == ["0", "1"]
-
-        await cluster[0].restore(backup)
-        assert await events.search("order.placed", after=beyond) == []
-
-    run_cluster(scenario, 2, first=1, seeds=1)
-
-
 @pytest.mark.guarantee("durable-events", "Retention")
 @pytest.mark.slow
 @pytest.mark.seeds(3)

@@ -9,15 +9,15 @@ import pytest
 import trio
 
 from microos import Service
-from microos._base.encoding.codec import encode
 from microos._node.internals import features_of
 from microos.event._groups.commands import JoinGroup
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventChunk
 from microos.event._log.closed import ClosedChunk
 from microos.event._log.commands import DiscardChunks, SetRetention, SetShare, ThinChunks
-from microos.event._log.kept import REMOVED_TOPICS_MAX, RemovedTopics, Share
+from microos.event._log.kept import Share
 from microos.event._log.local import EventLog
+from microos.event._log.removed import REMOVED_TOPICS_MAX, Removal, RemovedTopics
 from microos.event._log.replication import ChunkInventory
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import FAILED_GROUP
@@ -119,12 +119,25 @@ def test_a_full_share_spares_dead_letters_their_retries_and_platform_events(log:
         assert not isinstance(log.publish(**fields), CommandRejected)
 
 
-def test_a_topic_that_is_no_longer_listed_counts_as_missed() -> None:
+@pytest.mark.parametrize("name", ["t.{}", "t{}.created"])
+def test_a_topic_that_is_no_longer_listed_counts_as_missed(name: str) -> None:
     removed = RemovedTopics()
-    removed.add({f"t.{number}": 10 + number for number in range(REMOVED_TOPICS_MAX + 1)}, 0.0)
+    for number in range(4 * REMOVED_TOPICS_MAX):
+        removed.add({name.format(number): Removal(10 + number, number)})
 
-    assert len(encode(removed)) < 30 * REMOVED_TOPICS_MAX
-    assert (removed.newest(("t.0",), 9), removed.newest(("t.0",), 10)) == (10, 0)
+    assert len(removed.topics) + len(removed.kinds) <= 2 * REMOVED_TOPICS_MAX
+    for number in range(0, 4 * REMOVED_TOPICS_MAX, 500):
+        for pattern in name.format(number), "*.*", "**":
+            assert removed.newest((pattern,), 9 + number, since=number / 1e6) >= 10 + number
+
+
+def test_a_flood_of_topics_makes_no_reader_of_other_topics_miss_events() -> None:
+    removed = RemovedTopics()
+    removed.add({"order.placed": Removal(5)})
+    removed.add({f"order.{n}.status": Removal(10 + n) for n in range(3 * REMOVED_TOPICS_MAX)})
+
+    assert removed.newest(("order.placed",), 4) == 5
+    assert removed.newest(("order.placed", "order.*", "invoice.**"), 5) == 0
 
 
 # With a node.
