@@ -100,7 +100,9 @@ def _inherited(settings: Settings, run: RunOrigin) -> list[str]:
         sources.append(read_file(None, errors))
     inherited = []
     for source in sources:
-        for name in source.keys() & {*LEADS_TO_A_CLUSTER, _REQUIRE_DATA_DIR}:
+        for name in (*LEADS_TO_A_CLUSTER, _REQUIRE_DATA_DIR):
+            if name not in source:
+                continue
             with suppress(FieldValidationError):
                 if convert_field(name, _TYPES[name], source[name]) == get_field(settings, name):
                     inherited.append(name)

@@ -9,7 +9,6 @@ A task is stored in the Raft log, whose state machine assigns it to a worker wit
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
 from functools import partial
 from numbers import Real
 from types import NoneType
@@ -99,10 +98,10 @@ DEPENDENCY_BYTES_MAX = 512 * limits.KIB
 
 OPTION_TYPES: OptionTypes = {
     "id": (str,),
-    "delay": (Real, timedelta, NoneType),
-    "at": (Real, datetime, NoneType),
+    "delay": (Real, *get_args(Duration), NoneType),
+    "at": (Real, *get_args(Instant), NoneType),
     "priority": (int,),
-    "expires": (Real, timedelta, datetime, NoneType),
+    "expires": (Real, *get_args(Duration | Instant), NoneType),
     "after": (Iterable,),
     "replace": (bool,),
     "timeout": (Real, NoneType),
