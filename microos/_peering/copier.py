@@ -133,7 +133,7 @@ class EventCopier:
             names_by_reason.setdefault(reason, []).append(name)
         for topic in self._over_quota:
             reason = "our quota is used up; increase it with `microos event retention`"
-            if group := self._log.state_machine.full_group(topic):
+            if group := self._log.state_machine.stopping_group(topic):
                 reason = f"consumer group {group!r} has filled its share; {share_advice(group)}"
             names_by_reason.setdefault(reason, []).append(topic)
         problems = [

@@ -131,9 +131,6 @@ FOR_PEERING = 1 << 16
 SAGA = 1 << 17
 """Marks a saga's call, which mustn't fail over to another cluster."""
 
-FROM_CROWDED_TASK = 1 << 18
-"""Marks the call of a task whose function's backlog is crowded (`EnqueueTask.is_draining`)."""
-
 GROUP_SHIFT = 24
 GROUP_BITS = 0xFFFFFFFF << GROUP_SHIFT
 """The `group_tag` of the consumer group whose handler has caused the call, or 0."""
@@ -145,7 +142,7 @@ Otherwise, another cluster could overload what we haven't exported, and a step c
 way of a second service, whether that runs here or in the cluster that the step has named.
 """
 
-INHERITED = NO_FAILOVER | FROM_CROWDED_TASK | GROUP_BITS
+INHERITED = NO_FAILOVER | GROUP_BITS
 """The flags that a handler's own calls get too."""
 
 DRAINING = 1

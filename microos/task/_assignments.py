@@ -49,8 +49,6 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_compensation: bool = False
     priority: int = 0
     interruptions: int = 0
-    is_crowded: bool = False
-    """Whether the function's own backlog may be what leaves no room for the task's writes."""
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -159,7 +157,6 @@ class AssignmentFeed:
                         task, attempt.function, self._state_machine.uptime
                     ),
                     origin=task.origin,
-                    is_crowded=self._state_machine.tasks.is_crowded(task.name),
                     may_run_steps=self._state_machine.tasks.may_run_steps(task),
                     steps={each.name: each.data for each in task.steps},
                     compensations=[each.name for each in task.compensations],

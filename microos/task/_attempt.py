@@ -8,20 +8,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import Literal, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
-from microos._base.failures.exceptions import (
-    ENDED_TASK,
-    lacks_room,
-    leaves_of,
-    origin_of,
-    release_frames,
-    unwrap_group,
-)
+from microos._base.failures.exceptions import leaves_of, origin_of, release_frames, unwrap_group
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event, safe_excerpt
 from microos._base.telemetry.span import TASK_ID
@@ -33,9 +26,8 @@ from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.execution.handle import HandlerDeadline
 from microos._kernel.execution.portal.activity import Activity
 from microos._kernel.execution.portal.portal import Portal
-from microos.errors import MicroosError, RejectedError, RemoteError, root_cause
+from microos.errors import MicroosError, RejectedError, RemoteError
 from microos.rpc.failure import error_to_frame
-from microos.rpc.messages import FROM_CROWDED_TASK
 from microos.task._assignments import Assignment
 from microos.task._commands import AttemptOutcome
 from microos.task._current import CurrentTask, RetryLater, running_attempt
@@ -299,7 +291,6 @@ class LocalAttempt:
             deadline=deadline,
             attempt=assignment.attempt,
             metadata=NO_METADATA,
-            flags=FROM_CROWDED_TASK if assignment.is_crowded else 0,
             span=assignment.span,
             is_own=True,
             waits_until=self.handler_deadline.waits_until,
@@ -356,17 +347,8 @@ class LocalAttempt:
         is_expected = isinstance(cause, endpoint.expected_errors)
         is_declared = is_expected or isinstance(error, endpoint.raises)
         is_ordinary = is_declared and not self._assignment.is_compensation
-        may_retry = self._may_retry(raised)
-        kind: Literal["rejected", "blocked", "failed"] = "failed"
-        if final_error or isinstance(error, RejectedError):
-            kind = "rejected"
-        elif lacks_room(error):
-            if self._may_wait_for_room(error, may_retry=may_retry):
-                kind = "blocked"
-            else:
-                root_cause(error).facts[ENDED_TASK] = True  # Only the last attempt's is stored.
         outcome = AttemptOutcome(
-            kind=kind,
+            kind="rejected" if final_error or isinstance(error, RejectedError) else "failed",
             error=describe_error(final_error or cause, limits.HANDLER_ERROR_LENGTH),
             data=_pack(error),
             traceback=self._function.endpoint.format_traceback(raised),
@@ -374,21 +356,7 @@ class LocalAttempt:
             is_handled=getattr(error, "is_handled_by_framework", False) is True,
             ending_steps=() if self._steps is None else self._steps.rejections.ending_steps(cause),
         )
-        return AttemptEnd(outcome, raised, may_retry=may_retry)
-
-    def _may_wait_for_room(self, error: MicroosError, *, may_retry: bool) -> bool:
-        """Return whether a task that has lacked room is repeated for as long as that takes."""
-        assignment = self._assignment
-        options = self._function.endpoint.options
-        # A function that mustn't be repeated after this error is kept as a failure instead.
-        if options.at_most_once or options.attempts == 1:
-            return False
-        if not may_retry and not assignment.is_compensation:
-            return False
-        # If its own backlog has even filled the larger share that it gets for draining, all of its
-        # tasks may be waiting for each other. Some have to fail, which moves them to another room.
-        is_own_backlog = root_cause(error).facts.get("backlog") == assignment.name
-        return not (assignment.is_crowded and is_own_backlog)
+        return AttemptEnd(outcome, raised, may_retry=self._may_retry(raised))
 
     def _may_retry(self, raised: BaseException) -> bool:
         lacked_room = self._steps is not None and self._steps.lacked_room

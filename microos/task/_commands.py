@@ -61,8 +61,6 @@ class EnqueueTask(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     Each of them has its own room for failures (`_failures.py`).
     """
-    is_draining: bool = False
-    """Whether the request comes from a task of a crowded function, and so gets a larger share."""
 
 
 class DelayEvent(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -157,7 +155,6 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
     | `failed` | it raised an exception or timed out | is retried within `attempts` |
     | `rejected` | it raised a `RejectedError` | fails |
     | `unlisted` | like `failed`, but `retry_on` doesn't list the exception | fails |
-    | `blocked` | like `failed`, but a write lacked room | is retried, at no cost |
     | `unfit` | the arguments don't fit its signature | waits a while for another worker |
     | `undeclared` | the worker lacks the Django task | waits for another worker |
     | `crashed` | its process died | is retried within `max_crashes` |
@@ -177,7 +174,6 @@ class AttemptOutcome(msgspec.Struct, frozen=True, array_like=True):
         "expired",
         "unfit",
         "undeclared",
-        "blocked",
     ]
     error: _Message = ""
     data: _Value = b""

@@ -21,7 +21,7 @@ from microos.task._record import (
     is_scheduled_run,
 )
 from microos.task._sagas import Sagas
-from microos.task._table import CANCELLED_FATE, SHARE_OF_FREE_SPACE, TaskTable, keys_until
+from microos.task._table import CANCELLED_FATE, TaskTable, keys_until
 
 RELEASES_MAX = 1024
 """The number of tasks that one command may release or expire, so that it can't block the loop."""
@@ -52,18 +52,11 @@ class Lifecycle:
         self._dependencies = dependencies
         self._sagas = sagas
 
-    def admit(
-        self,
-        key: str,
-        task: TaskRecord,
-        *,
-        needs_room: bool = True,
-        share: int = SHARE_OF_FREE_SPACE,
-    ) -> Verdict:
+    def admit(self, key: str, task: TaskRecord, *, needs_room: bool = True) -> Verdict:
         """Store a new, replaced or retried task, if its function has room for it."""
         task.serial = self._entry.next_serial()
         has_kept_space = task.compensates is not None
-        if needs_room and not has_kept_space and self._tasks.exceeds_share(key, task, share):
+        if needs_room and not has_kept_space and self._tasks.exceeds_share(key, task):
             return "full"
         self._dependencies.unblock(key)  # The task that this one replaces may have been blocked.
 

@@ -128,12 +128,6 @@ class AttemptOutcomes:
                 if outcome.kind == "unfit" or not task.routing.declines.unfit:
                     task.error = outcome.error
                 self._wait_again(key, task, outcome)
-            case "blocked":  # Nothing is wrong with the task or its worker.
-                task.error = outcome.error
-                task.traceback = outcome.traceback or task.traceback
-                task.was_handed_back = False
-                self._lifecycle.add_to_history(task, "failed", outcome.error)
-                self._wait_again(key, task, outcome)
             case "expired":
                 _undo_start(task)
                 self._lifecycle.expire(key, task)

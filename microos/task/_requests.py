@@ -20,7 +20,7 @@ from microos.task._record import (
     task_key,
 )
 from microos.task._sagas import forbids
-from microos.task._table import DRAINING_SHARE_OF_FREE_SPACE, SHARE_OF_FREE_SPACE, TaskTable
+from microos.task._table import TaskTable
 from microos.task._worker_table import WorkerTable
 
 
@@ -83,13 +83,12 @@ class TaskRequests:
                 return "failures_full"
             if task.has_own_id and not self._tasks.make_room_for_id(task.name, self._entry.uptime):
                 return "ids_full"
-        share = DRAINING_SHARE_OF_FREE_SPACE if request.is_draining else SHARE_OF_FREE_SPACE
         if is_failure_in_way:
-            if needs_room and self._tasks.exceeds_share(key, task, share):
+            if needs_room and self._tasks.exceeds_share(key, task):
                 return "full"  # A refused request mustn't change the failure's ID.
             self._rename_failure(key)
             needs_room = False
-        return self._lifecycle.admit(key, task, needs_room=needs_room, share=share)
+        return self._lifecycle.admit(key, task, needs_room=needs_room)
 
     def unused_id(self, name: str, wanted: str) -> str:
         """Return an ID for a function's task, with a suffix if another task has taken it."""

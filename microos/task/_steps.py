@@ -408,10 +408,7 @@ class AttemptSteps:
         if result.lacks_room:
             self.lacked_room = True
             name = request.function if isinstance(request, AddCompensation) else request.name
-            no_room = room_error(f"cannot store {subject}", name, verdict, result.largest)
-            if verdict == "full":  # Compensations only make room when their own tasks end.
-                no_room.facts["backlog"] = request.name
-            raise no_room
+            raise room_error(f"cannot store {subject}", name, verdict, result.largest)
         if verdict == "too_large":
             error = _too_large(subject)
             self._final_errors.append(error)

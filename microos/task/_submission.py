@@ -112,15 +112,13 @@ def room_error(
             "that setting on the voters",
             reason="quota",
         )
-    error = quota_error(problem, largest)
-    error.facts["backlog"] = name
-    return error
+    return quota_error(problem, largest)
 
 
 def quota_error(problem: str, largest: str) -> LimitError:
     """Return the error for the verdict `full`, given `TaskVerdicts.largest`."""
     if not largest:
-        return LimitError(f"{problem}: it is too large for `task.quota`", reason="size")
+        return LimitError(f"{problem}: it is too large for `task.quota`", reason="quota")
     return LimitError(
         f"{problem}: too little of the task quota is left, and the largest backlog is that of "
         f"{largest}; add workers for it, give up its waiting or failed tasks with "

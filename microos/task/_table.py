@@ -64,13 +64,6 @@ Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory 
 (IEEE/ACM Transactions on Networking, 1998).
 """
 
-DRAINING_SHARE_OF_FREE_SPACE = 15
-"""The same for what a task enqueues while its own function's backlog is crowded.
-
-Tasks that enqueue their own function, or each other's, would otherwise wait for room that only they
-can free.
-"""
-
 RUNNING_SHARE_OF_FREE_SPACE = 63
 """The same for steps and compensations, so that a full queue leaves its tasks room to finish."""
 
@@ -458,10 +451,6 @@ class TaskTable:
         # An account chooses its tasks' names, and would otherwise get a new share with each one.
         used = max(self.backlogs[task.name], self._account_backlogs[task.account])
         return growth > max(0, share - used)
-
-    def is_crowded(self, name: str) -> bool:
-        """Return whether a function's backlog takes half of its share, and so may soon fill it."""
-        return self.backlogs[name] >= SHARE_OF_FREE_SPACE / 2 * self.free
 
     def shorten_errors_if_full(self, key: str, task: TaskRecord) -> None:
         """Drop the details of a task's failures if its function has used up its share or room.

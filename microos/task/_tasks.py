@@ -45,7 +45,6 @@ from microos._kernel.execution.handle import (
     Handle,
     any_thread,
     checkpoint,
-    current_deadline,
     current_front_end,
     in_caller,
     in_node,
@@ -59,7 +58,6 @@ from microos.errors import (
     RejectedError,
     UncertainError,
 )
-from microos.rpc.messages import FROM_CROWDED_TASK
 from microos.task._commands import (
     ACCEPTED,
     ChangeTask,
@@ -705,7 +703,6 @@ def _template(
         raise ValueError("the task would expire before it is due; raise `expires`")
 
     caller = actor.get()
-    handler = current_deadline.get()
     return EnqueueTask(
         id=str(id),
         name=contract.name,
@@ -719,7 +716,6 @@ def _template(
         region=store.region,
         account="" if caller is None or caller.identity is None else caller.identity.name,
         wrapped=contract.wrapped,
-        is_draining=handler is not None and bool(handler.inherited_flags & FROM_CROWDED_TASK),
     )
 
 

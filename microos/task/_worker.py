@@ -28,7 +28,6 @@ from microos._base.concurrency.task_pool import TaskPool
 from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import log_event
-from microos._base.timing.backoff import Backoff
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos.discovery._eligibility import Eligibility, Standing
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
@@ -50,7 +49,7 @@ from microos.task._commands import (
     TaskOperation,
     UpdateAttempt,
 )
-from microos.task._function import BACKOFF_JITTER, BoundTask
+from microos.task._function import BoundTask
 from microos.task._permits import QUICK, PermitRequest, ProcessPermits
 from microos.task._record import service_of
 from microos.task._reporter import OutcomeReport, OutcomeReporter
@@ -62,9 +61,6 @@ TIMEOUT = 5.0
 
 UNWIND_TIMEOUT = 1.0
 """Seconds that a stopping web server waits for an `async def` task that it has cancelled."""
-
-BLOCKED_BACKOFF = Backoff(1.0, 300.0, BACKOFF_JITTER)
-"""The least that a task waits for room. No budget ends its retries, so they must become rare."""
 
 RETRY_DELAY = 1.0
 """Seconds to wait before retrying a failed command."""
@@ -429,15 +425,8 @@ class TaskWorker:
     def _outcome_of(self, assignment: Assignment, end: AttemptEnd) -> AttemptOutcome:
         """Return the outcome to report, which for a failure includes the time of its retry."""
         outcome = end.outcome
-        if outcome.kind not in ("failed", "crashed", "blocked"):
+        if outcome.kind not in ("failed", "crashed"):
             return outcome
-        backoff = self._functions[assignment.name].endpoint.options.retry_backoff
-        if outcome.kind == "blocked":
-            delays = [
-                each.jittered_delay(assignment.attempt - 1, self._random)
-                for each in (backoff, BLOCKED_BACKOFF)
-            ]
-            return msgspec.structs.replace(outcome, retry_at=self._clock.wall() + max(delays))
         delay = end.retry_delay
         if delay is None and self._leases.stopping.is_reached:
             # The shutdown itself may be the cause, so the task's own budgets aren't charged.
@@ -446,6 +435,7 @@ class TaskWorker:
         if not end.may_retry and not assignment.is_compensation:
             return msgspec.structs.replace(outcome, kind="unlisted")
         if delay is None:
+            backoff = self._functions[assignment.name].endpoint.options.retry_backoff
             delay = backoff.jittered_delay(assignment.setbacks, self._random)
         if not delay:
             return outcome

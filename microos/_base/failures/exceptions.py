@@ -14,7 +14,6 @@ from typing import Literal, Self, TypeVar
 
 from microos import errors
 from microos.errors import (
-    LimitError,
     MicroosError,
     OverloadedError,
     RejectedError,
@@ -45,9 +44,6 @@ RESULT_MISMATCH = "result_mismatch"
 
 TIMED_OUT_IN_QUEUE = "timed_out_in_queue"
 """The fact that a call has missed its deadline because its instance is overloaded."""
-
-ENDED_TASK = "ended_task"
-"""The fact that an error is a failed task's outcome, which stays the same whatever is freed."""
 
 RELEASED_MAX = 1000
 """The number of linked errors after which `release_frames` leaves the rest to the collector."""
@@ -90,19 +86,6 @@ def is_overload(error: BaseException | None) -> bool:
     if isinstance(error, OverloadedError):
         return error.reason not in ("rate_limit", "quota", "contention")
     return isinstance(error, RemoteError) and error.reason == "overloaded"
-
-
-def lacks_room(error: MicroosError) -> bool:
-    """Return whether an operation, or one that it needed, met a limit whose room can be freed.
-
-    Nothing is wrong with a task or an event that fails for this reason, so it waits without using
-    up attempts. Otherwise, one full room would turn everything that writes to it into failures,
-    which would fill their own rooms, and outlast the cause.
-    """
-    cause = root_cause(error)
-    is_ours = origin_of(cause) not in ("application", "callee")
-    is_quota = isinstance(cause, LimitError) and cause.reason == "quota"
-    return is_ours and is_quota and ENDED_TASK not in cause.facts
 
 
 def is_load_symptom(error: BaseException) -> bool:

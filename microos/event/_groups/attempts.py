@@ -23,7 +23,6 @@ import trio
 from microos._base.concurrency.task_pool import TaskPool
 from microos._base.encoding.codec import encode
 from microos._base.failures.exceptions import (
-    lacks_room,
     mark_as_request_error,
 )
 from microos._base.ordered_set import OrderedSet
@@ -33,7 +32,7 @@ from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.batches import BatchJob, BatchRunnerFactory
 from microos._kernel.kernel import Kernel
-from microos.errors import MicroosError, RejectedError, UnavailableError
+from microos.errors import MicroosError, RejectedError, UnavailableError, root_cause
 from microos.event._groups.delivery import EventDelivery
 from microos.event._log.kept import group_tag
 from microos.event._messages.transient import MessageSubscriber
@@ -84,8 +83,8 @@ class Attempt(BatchJob):
     error: Exception | None = None
     """What the handler raised, with the message that a caller would receive."""
     has_timed_out = False
-    is_blocked = False
-    """Whether the handler failed for lack of room (`lacks_room`)."""
+    refused_topic = ""
+    """The topic that had no room for what the handler or its callee published, if that ended it."""
     is_withdrawn = False
     """Whether the attempt was cancelled before it reached the handler, so that it doesn't count."""
 
@@ -117,7 +116,7 @@ class Attempt(BatchJob):
                 self.has_succeeded = await subscriber.push(self.stored, self._span_fields())
                 self.is_withdrawn = not self.has_succeeded
         except MicroosError as error:
-            self.is_blocked = lacks_room(error)
+            self.refused_topic = str(root_cause(error).facts.get("refused_topic", ""))
             # The node's thread keeps this for a while. It gets a bare copy, or it would be the last
             # to let go of the handler's exception, and would run the application's finalizers.
             self.error = _bare_copy(error)
@@ -226,8 +225,8 @@ class AttemptOutcomes(Protocol):
 
     def failed(self, stored: StoredEvent, error: MicroosError) -> None: ...
 
-    def blocked(self, stored: StoredEvent, error: MicroosError) -> None:
-        """The handler has failed for lack of room."""
+    async def refused(self, stored: StoredEvent, error: MicroosError, topic: str) -> None:
+        """The handler has failed because a topic had no room."""
 
     def not_started(self, stored: StoredEvent) -> None:
         """The attempt doesn't count toward the retry limit."""
@@ -398,8 +397,8 @@ class AttemptRunner:
         never_started = attempt.withdraw()
         if never_started or self._leases.stopping.is_reached:
             self._outcomes.not_started(attempt.stored)
-        elif attempt.is_blocked and not attempt.has_timed_out:
-            self._outcomes.blocked(attempt.stored, error)
+        elif attempt.refused_topic and not attempt.has_timed_out:
+            await self._outcomes.refused(attempt.stored, error, attempt.refused_topic)
         else:
             self._outcomes.failed(attempt.stored, error)
 

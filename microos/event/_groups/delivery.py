@@ -316,6 +316,7 @@ class ConsumerCore:
         """Redeliver an unstarted or interrupted event without counting the attempt."""
         _, event = self._scheduler.finish(stored)
         event.attempts -= 1
+        event.awaited_topic = ""
         event.due = now + NOT_STARTED_DELAY
         self._scheduler.add(event)
 
@@ -342,9 +343,10 @@ class ConsumerCore:
         event.retry_at = ceil(unix_time + delay)
         self._back_off(partition, event, until=now + delay)
 
-    def blocked(self, stored: StoredEvent, reason: str, now: float) -> None:
-        """Redeliver an event whose handler has lacked room, without counting the attempt."""
+    def blocked(self, stored: StoredEvent, topic: str, now: float, reason: str = "") -> None:
+        """Let an event wait for room in a topic, without counting the attempt."""
         partition, event = self._finish_with_error(stored, reason)
+        event.awaited_topic = topic
         event.undecodable_since = 0
         event.attempts -= 1
         self._back_off(partition, event, until=now + REDELIVERY_BACKOFF.delay(event.blocked_count))
@@ -354,7 +356,8 @@ class ConsumerCore:
         self, stored: StoredEvent, reason: str
     ) -> tuple[OwnedPartition, PendingEvent]:
         partition, event = self._scheduler.finish(stored)
-        event.reason = reason
+        event.reason = reason or event.reason
+        event.awaited_topic = ""
         # The process has survived this attempt, which clears the event of any suspicion.
         event.crashes = 0
         event.is_in_doubt = event.needs_write_ahead = False

@@ -10,6 +10,7 @@ takes the events that the core wants started, and sends each of them one of thes
     has no attempts left, or an       a dead letter is published,  `handled`, or `failed` if
       operator has given up on it       if it needs one              we must leave first
     can't be authorized yet           nothing                      `not_started`
+    waits for room in a topic         a look at the shares         `blocked` or `not_started`
 
 Invariants:
 
@@ -26,6 +27,7 @@ Threads: node only.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import NoReturn, Protocol
 
 import trio
@@ -40,6 +42,7 @@ from microos.event._groups.commands import NewDeadLetter, PartitionProgress
 from microos.event._groups.delivery import ConsumerCore, DeadLetter, EventDelivery
 from microos.event._groups.failures import Intervention
 from microos.event._groups.fitness import FitnessTracker
+from microos.event._log.kept import full_group, group_tag
 from microos.event._messages.transient import MessageSubscriber
 from microos.event._record import (
     FAILED_GROUP,
@@ -48,10 +51,14 @@ from microos.event._record import (
     decode_record,
     effective_id,
 )
+from microos.event._store import EventStore
 from microos.event._topic import DEAD_LETTER_SUFFIX, DurableSubscription, awaits_token, may_read
 
 DEAD_LETTER_RETRY_DELAY = 1.0
 """Seconds between attempts to publish a dead letter."""
+
+SHARES_TIMEOUT = 5.0
+"""Seconds that a client waits to learn which shares are full."""
 
 
 class DispatcherOwner(Protocol):
@@ -101,6 +108,7 @@ class Dispatcher:
         core: ConsumerCore,
         session: NodeSession,
         nursery: trio.Nursery,
+        store: EventStore,
         publish: Callable[[EventRecord], Awaitable[int]],
     ) -> None:
         self._access = kernel.access
@@ -108,6 +116,7 @@ class Dispatcher:
         self._owner = owner
         self._core = core
         self._session = session
+        self._store = store
         self._publish = publish
         self._pool = TaskPool(nursery, _propagate)
         self._unsent_count = 0
@@ -174,6 +183,10 @@ class Dispatcher:
                 owner.reschedule()
                 continue
 
+            if item.awaited_topic and request is None:
+                self._pool.start(self._look_for_room, item)
+                continue
+
             # Two kinds of events match our patterns, but aren't for us. When an operator retries
             # a dead letter, it is published on its original topic again, but only for the group
             # that failed. And a wildcard may match topics that this node may not read.
@@ -237,19 +250,6 @@ class Dispatcher:
         owner.reschedule()
         self.dispatch()
 
-    def blocked(self, stored: StoredEvent, error: MicroosError) -> None:
-        owner = self._owner
-        reason = shorten_error(str(error))
-        now = self._clock.now()
-        if stored.position in owner.interventions:
-            # An operator's retry stands until an attempt has counted, and would repeat forever.
-            self._core.failed(stored, reason, now, unix_time=self._clock.wall())
-        else:
-            self._core.blocked(stored, reason, now)
-        owner.record_failure(stored, reason)
-        owner.reschedule()
-        self.dispatch()
-
     def not_started(self, stored: StoredEvent) -> None:
         if self._owner.is_pushing:
             # We couldn't reach the webhook, but other nodes may. It takes failures of several keys
@@ -260,6 +260,39 @@ class Dispatcher:
         self._core.not_started(stored, self._clock.now())
         self._owner.reschedule()
         self.dispatch()
+
+    # Waiting for room. One forgotten group's full share would turn the events of every handler that
+    # publishes to its topics into dead letters, although nothing is wrong with them. So they wait.
+    # We mustn't run the handler to find out whether the wait is over, because that would repeat
+    # whatever it does before it publishes, such as sending mail, for as long as the share is full.
+
+    async def refused(self, stored: StoredEvent, error: MicroosError, topic: str) -> None:
+        owner = self._owner
+        # An operator's retry stands until an attempt has counted, and would repeat forever.
+        if not await self._is_stopped(topic) or stored.position in owner.interventions:
+            self.failed(stored, error)
+            return
+        reason = shorten_error(str(error))
+        self._core.blocked(stored, topic, self._clock.now(), reason)
+        owner.record_failure(stored, reason)
+        owner.reschedule()
+        self.dispatch()
+
+    async def _look_for_room(self, _: trio.CancelScope, item: EventDelivery) -> None:
+        if await self._is_stopped(item.awaited_topic):
+            self._core.blocked(item.stored, item.awaited_topic, self._clock.now())
+        else:
+            self._core.not_started(item.stored, self._clock.now())
+        self._owner.reschedule()
+        self.dispatch()
+
+    async def _is_stopped(self, topic: str) -> bool:
+        """Return whether a full share keeps our handler from publishing to a topic, or might."""
+        await trio.lowlevel.checkpoint()
+        with suppress(MicroosError), self._clock.timeout(SHARES_TIMEOUT):
+            shares = (await self._store.status()).shares
+            return bool(full_group(shares, topic, group_tag(self._owner.declared.group)))
+        return True
 
     # Dead letters.
 

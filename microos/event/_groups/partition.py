@@ -61,8 +61,10 @@ class PendingEvent(msgspec.Struct, eq=False, gc=False):
     """When the backoff after a failure ends, as Unix time for the next owner, or 0."""
     undecodable_since: int = 0
     """The Unix time since which it has waited for code that can decode it, or 0."""
+    awaited_topic: str = ""
+    """The topic that a full share stops, if the handler has to publish there."""
     blocked_count: int = 0
-    """How many times its handler has lacked room on this consumer."""
+    """How many times this consumer has found that topic stopped."""
 
     # Crashes.
     crashes: int = 0

@@ -81,6 +81,8 @@ class EventDelivery(msgspec.Struct, frozen=True, gc=False):
 
     stored: StoredEvent
     attempt: int
+    awaited_topic: str = ""
+    """See `PendingEvent`."""
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
@@ -244,7 +246,7 @@ class DeliveryScheduler:
         for event in self._written:
             if self._try_to_start(event):
                 event.attempts += 1
-                work.append(EventDelivery(event.stored, event.attempts))
+                work.append(EventDelivery(event.stored, event.attempts, event.awaited_topic))
         self._written.clear()
 
         # Leave room for the events that still need their write-ahead. Otherwise, a backlog of ready
@@ -254,7 +256,7 @@ class DeliveryScheduler:
             event = self.ready.popleft()
             if self._try_to_start(event):
                 event.attempts += 1
-                work.append(EventDelivery(event.stored, event.attempts))
+                work.append(EventDelivery(event.stored, event.attempts, event.awaited_topic))
                 room -= 1
         return work
 

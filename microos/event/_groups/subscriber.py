@@ -325,8 +325,8 @@ class GroupConsumer(ABC):
         self, core: ConsumerCore, session: NodeSession, nursery: trio.Nursery
     ) -> Dispatcher:
         """Return the dispatcher for a membership. Cancelling the nursery cancels its handlers."""
-        publish = self._context.publish_dead_letter
-        self._dispatcher = Dispatcher(self._kernel, self, core, session, nursery, publish)
+        store, publish = self._context.store, self._context.publish_dead_letter
+        self._dispatcher = Dispatcher(self._kernel, self, core, session, nursery, store, publish)
         nursery.start_soon(self._dispatcher.attempts.run)
         return self._dispatcher
 

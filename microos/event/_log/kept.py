@@ -3,12 +3,14 @@
 `event/_retention/thinning.py` explains how the events that a group still needs are kept there.
 """
 
+from collections.abc import Mapping
 from shlex import quote
 from zlib import crc32
 
 import msgspec
 
 from microos.event._log.provenance import Position
+from microos.event._topic import is_broker_topic, matches_any
 
 
 class Share(msgspec.Struct, frozen=True, array_like=True):
@@ -28,6 +30,23 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 def group_tag(group: str) -> int:
     """Return the nonzero 32 bits that stand for a consumer group in the flags of a call."""
     return crc32(group.encode()) or 1
+
+
+def full_group(shares: Mapping[str, Share], topic: str, cause: int = 0) -> str:
+    """Return a group whose full share stops a topic, or an empty string.
+
+    Args:
+        cause: The `group_tag` of the handler that is publishing, or whose callee is. If that
+            group's own share is full, it passes every share. Otherwise its own could never empty,
+            and two groups that publish to each other would wait forever. It gets no new work, so
+            what it adds is limited by its backlog.
+    """
+    if not is_broker_topic(topic):  # Platform events and dead letters are never refused.
+        return ""
+    full = [name for name, share in shares.items() if share.is_full]
+    if cause and cause in map(group_tag, full):
+        return ""
+    return min((name for name in full if matches_any(shares[name].patterns, topic)), default="")
 
 
 def share_advice(group: str) -> str:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from microos._base.failures.exceptions import lacks_room
 from microos._kernel.consensus.retention import clamp_time
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.handle import current_deadline, in_caller
@@ -25,6 +24,7 @@ from microos.event._log.commands import (
     SetRetention,
 )
 from microos.event._log.state_machine import EventStateMachine
+from microos.event._record import decode_record
 from microos.rpc.messages import GROUP_BITS, GROUP_SHIFT
 
 LINGER = 0.01
@@ -68,11 +68,17 @@ class EventPublisher:
             except LimitError as error:
                 handler = current_deadline.get()
                 cause = (handler.inherited_flags & GROUP_BITS) >> GROUP_SHIFT if handler else 0
-                if not (cause and lacks_room(error)) or now() >= deadline:
+                if not (cause and error.reason == "quota") or now() >= deadline:
                     raise
             # A handler may pass some full shares. A command has one cause, so we can't batch this.
             (result,) = await self._commit([records], deadline - now(), None, cause)
             return result
+        except LimitError as error:
+            if error.reason != "quota":
+                raise
+            # The requests of a batch may share the error, so each gets a copy with its own topic.
+            topic = decode_record(records[0]).topic
+            raise LimitError(str(error), reason="quota", refused_topic=topic) from None
         except UncertainError as error:
             raise UncertainError(
                 f"the event was sent but not acknowledged within {timeout:g} s, so it may or may "

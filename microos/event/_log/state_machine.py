@@ -63,7 +63,7 @@ from microos.event._log.commands import (
     ThinChunks,
 )
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
-from microos.event._log.kept import Share, group_tag, share_advice
+from microos.event._log.kept import Share, full_group, share_advice
 from microos.event._log.notifications import (
     ChunkExpired,
     ChunkRemoved,
@@ -83,7 +83,7 @@ from microos.event._log.provenance import (
 )
 from microos.event._log.removed import Removal, RemovedTopics
 from microos.event._record import EventRecord, StoredEvent, decode_record, is_redelivery, key_hash
-from microos.event._topic import is_broker_topic, matches_any
+from microos.event._topic import is_broker_topic
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
 
@@ -403,11 +403,11 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                     f"topic {topic!r} would exceed its quota of {quota} bytes ({used} in use); "
                     "increase the quota with `microos event retention` or wait for old events to "
                     "expire",
-                    reason="size" if size > quota else "quota",  # Then no wait would help.
+                    reason="quota",
                 )
 
     def _require_room_to_keep(self, topic: str, cause: int) -> None:
-        if group := self.full_group(topic, cause):
+        if group := full_group(self._full_shares, topic, cause):
             raise LimitError(
                 f"cannot publish to {topic!r}: consumer group {group!r} has filled its share of "
                 f"{self._full_shares[group].size} bytes with unhandled events and dead letters "
@@ -421,25 +421,13 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 "nothing was stored; retry later, or move the events to Kafka"
             )
 
-    def full_group(self, topic: str, cause: int = 0) -> str:
-        """Return a group whose full share stops a topic, or an empty string.
-
-        Args:
-            cause: The `group_tag` of the handler that is publishing, or whose callee is. If that
-                group's own share is full, it passes every share. Otherwise its own could never
-                empty, and two groups that publish to each other would wait forever. It gets no new
-                work, so what it adds is limited by its backlog.
-        """
-        if not is_broker_topic(topic):  # Platform events and dead letters are never refused.
-            return ""
-        if cause and cause in map(group_tag, self._full_shares):
-            return ""
-        full = self._full_shares.items()
-        return min((name for name, each in full if matches_any(each.patterns, topic)), default="")
+    def stopping_group(self, topic: str) -> str:
+        """Return a group whose full share stops a topic, or an empty string."""
+        return full_group(self._full_shares, topic)
 
     def room(self, topic: str) -> float:
         """Return the bytes that a topic can still take, which is infinite by default."""
-        return 0 if self._full_shares and self.full_group(topic) else self._quota_left(topic)
+        return 0 if self._full_shares and self.stopping_group(topic) else self._quota_left(topic)
 
     def _quota_left(self, topic: str) -> float:
         used = self._topics.get(topic, 0) + self._closed_topics[topic]

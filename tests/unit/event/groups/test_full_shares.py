@@ -132,6 +132,60 @@ def test_another_groups_full_share_uses_up_no_attempts() -> None:
     run_cluster(scenario, 1, seeds=1, services=lambda _: [relay("forgotten", "paid", "z", [])])
 
 
+@pytest.mark.parametrize("role", ["member", "client"])
+@pytest.mark.parametrize("through_a_call", [False, True])
+def test_a_handler_is_not_repeated_while_it_waits_for_room(role: str, through_a_call: bool) -> None:
+    mails: list[str] = []
+    billing = Service("billing")
+
+    @billing.rpc
+    async def announce() -> None:
+        await microos.current_node().events.topic("paid", str).publish("follow-up")
+
+    @billing.on("payment", group="billing", durable=True)
+    async def confirm(value: str) -> None:
+        mails.append(value)
+        await (microos.current_node().call(announce) if through_a_call else announce())
+
+    async def scenario(cluster: Cluster) -> None:
+        mails.clear()
+        await fill_shares(cluster, "paid")
+        if role == "member":
+            await redeploy(cluster, billing)
+        else:
+            number = cluster.add_machine()
+            cluster.deploy(number, billing)
+            await cluster.open(number, client=True)
+        events = cluster[0].events
+
+        await events.topic("payment", str).publish("first")
+        await cluster.sleep(100.0)
+        assert mails == ["first"]
+
+        await events.delete_group("forgotten")
+        await cluster.sleep(65.0)
+        assert mails == ["first", "first"]
+        assert await events.failing("billing") == await events.dead_letters("billing") == []
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: [relay("forgotten", "paid", "z", [])])
+
+
+def test_a_topics_quota_uses_up_attempts() -> None:
+    billing = relay("billing", "payment", "paid", [])
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events = cluster[0].events
+        await events.retention(quotas={"paid": 1})
+
+        await events.topic("payment", str).publish("first")
+        await cluster.sleep(5.0)
+
+        assert len(await events.dead_letters("billing")) == 1
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: [billing])
+
+
 def test_a_hold_ends_although_no_leader_lives_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("microos.event._groups.state_machine.ABANDONED_AFTER", 20_000_000)
 
