@@ -93,8 +93,8 @@ class AdminOperation:
     """
     show: Renderer | str | None = None
     """How the command prints a result (`output.py`)."""
-    confirm: str = ""
-    """The confirmation prompt for a destructive command, formatted with the command's arguments."""
+    confirm: str | Callable[[Arguments], str] = ""
+    """A destructive command's confirmation prompt, as a format or a function of its arguments."""
     confirm_if: Callable[[Arguments], bool] = lambda arguments: True
     """A predicate on the arguments that determines whether confirmation is required."""
     not_found: AbsenceCheck | None = None

@@ -195,7 +195,10 @@ def _check_and_confirm(
     if operation.confirm:
         is_confirmed = arguments.pop("yes")
         if not is_confirmed and operation.confirm_if(arguments):
-            confirm(operation.confirm.format(node=target.only_node(), **arguments))
+            if isinstance(operation.confirm, str):
+                confirm(operation.confirm.format(node=target.only_node(), **arguments))
+            else:
+                confirm(operation.confirm(arguments))
 
 
 def _require_clear_namespace() -> None:

@@ -130,6 +130,10 @@ _IGNORED_NOTE = "old instances ignore it, so deploy the provider before callers 
 _DECLINED_NOTE = "old instances leave a task that has it to new ones, or else ignore it"
 _LACKING_NOTE = "old instances lack it, so deploy the provider before callers use it"
 
+# The keywords that `call` and `enqueue` take for themselves.
+_CALL_OPTIONS = ("timeout", "key", "node", "version", "labels", "cluster", "fallback")
+_ENQUEUE_OPTIONS = ("id", "delay", "at", "priority", "expires", "after", "replace", "timeout")
+
 _Changes = Iterator[ContractChange]
 
 
@@ -218,7 +222,8 @@ class _ContractPair:
         from_new = _NEW_TASKS if is_task else _NEW_ARGUMENTS
         before = {each.name: each for each in old.parameters()}
         after = {each.name: each for each in new.parameters()}
-        yield from _signature(subject, before, after, from_old, from_new)
+        options = _ENQUEUE_OPTIONS if is_task else _CALL_OPTIONS
+        yield from _signature(subject, before, after, from_old, from_new, options)
 
         for name in filter(after.__contains__, before):
             schemas = before[name].schema, after[name].schema
@@ -402,6 +407,7 @@ def _signature(
     new: dict[str, DescribedParameter],
     from_old: _Flow,
     from_new: _Flow,
+    options: tuple[str, ...],
 ) -> _Changes:
     """Compare the names and the order of parameters, since a caller may go by either one."""
 
@@ -443,6 +449,9 @@ def _signature(
     for name in sorted(new.keys() - {*old, *renamed.values()}):
         if new[name].is_required:
             yield breaking(name, "was added without a default", also=INSTANCES)
+        elif name in options:
+            note = "callers that pass that option without `with_options` would be rejected"
+            yield breaking(name, "was added with the name of an option", note)
         else:
             yield additive(name, "was added")
 

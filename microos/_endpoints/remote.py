@@ -104,13 +104,21 @@ def take_options(
         contract has no signature.
 
     Raises:
-        TypeError: If a keyword could be either an option or an argument.
+        TypeError: If a keyword could be either an option or an argument, or if the contract has no
+            signature and an option's value has the wrong type.
     """
     options = {}
     positions = contract.positions
     for name in list(keywords):
         if name not in types:
             continue
+        if positions is None and not isinstance(keywords[name], types[name]):
+            # Converting the value would silence the error, and turn an argument into the option.
+            remedy = f"write `with_options().{method}(..., {name}=...)`" if method else ""
+            raise TypeError(
+                f"the option {name!r} can't be {keywords[name]!r}, so nothing was sent; if it is "
+                f"an argument of {contract.name}, {remedy or 'pass it by position'}"
+            )
         if positions is None or positions.get(name, -1) < count:
             options[name] = keywords.pop(name)
         elif isinstance(keywords[name], types[name]):

@@ -15,7 +15,12 @@ from typing import Any, TypeVar, overload
 
 from microos._base import limits
 from microos._base.failures.exceptions import MultiStepChange
-from microos._base.python.arguments import require_count, require_seconds, require_str
+from microos._base.python.arguments import (
+    require_count,
+    require_seconds,
+    require_str,
+    require_unix_time,
+)
 from microos._base.security.access import ADMIN
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import UNTYPED
@@ -301,8 +306,8 @@ class Events(Handle):
         require_str("key", key)
         require_str("origin", origin)
         require_read(self._access, [topic])
-        require_seconds("since", since)
-        require_seconds("until", until)
+        require_unix_time("since", since)
+        require_unix_time("until", until)
         require_count("limit", limit)
         require_count("offset", offset)
         if after:

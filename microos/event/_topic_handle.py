@@ -10,7 +10,12 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from microos._base.python.arguments import require_count, require_seconds, require_str
+from microos._base.python.arguments import (
+    require_count,
+    require_seconds,
+    require_str,
+    require_unix_time,
+)
 from microos._base.telemetry.span import EVENT_ID
 from microos._base.values import Codec, codec_of
 from microos._base.values.times import Duration, Instant
@@ -268,7 +273,7 @@ class Topic(Handle, Generic[T]):
             metadata: If given, yield only events whose metadata contains all of these entries.
         """
         if since is not None:
-            require_seconds("since", since)
+            require_unix_time("since", since)
         if after is not None:
             require_count("after", after)
         require_str("origin", origin)

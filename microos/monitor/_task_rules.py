@@ -37,11 +37,16 @@ def _check_failed_tasks(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         if each.compensated:
             problem += f", {each.compensated} of them with compensations"
 
-        remedy = f"`microos task bulk delete {name} failed`"
-        if compensations or each.declared_errors or each.wrapped:
+        selection = f"{name} failed"
+        if path := snapshot.tasks.fullest_wrapped.get(name):
+            problem += f", including {path}"
+            selection += f" --function {path}"
+
+        remedy = f"`microos task bulk delete {selection}`"
+        if compensations or each.declared_errors or (each.wrapped and not path):
             remedy = "`microos task delete ID`"  # Deleting in bulk would take those too.
         if failed > each.compensated:
-            retry = "retry ID" if each.declared_errors else f"bulk retry {name} failed"
+            retry = "retry ID" if each.declared_errors else f"bulk retry {selection}"
             remedy = f"`microos task {retry}` or {remedy}"
         advice = f"run `microos task list {name} --state failed` to see the errors, then {remedy}"
         if each.compensated:

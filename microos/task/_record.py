@@ -169,6 +169,8 @@ class TaskStatus:
     """The name of that task's function."""
     has_declared_error: bool = False
     """Whether an error from its own or a dependency's `raises` has ended the task."""
+    import_path: str = ""
+    """For a task of `django.tasks`, whose `name` is that of its queue, the function's path."""
 
 
 @dataclass(frozen=True)
@@ -532,6 +534,7 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
             compensates_id=self.compensates.id if self.compensates else "",
             compensates_name=self.compensates.name if self.compensates else "",
             has_declared_error=self.has_declared_error,
+            import_path=self.wrapped,
         )
 
 

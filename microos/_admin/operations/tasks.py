@@ -24,6 +24,7 @@ from microos._admin.parameters import WAIT_MAX, CliSyntax, Json, parse_endpoint
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._base import limits
 from microos._base.encoding.jsonable import to_jsonable
+from microos._base.failures.exceptions import MultiStepChange
 from microos._base.security.access import current_identity
 from microos._node.internals import features_of
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError, UncertainError
@@ -65,6 +66,11 @@ def _progress(row: Any) -> str:
         return ""
     data = "" if row["progress_data"] is None else json_text(row["progress_data"])
     return " ".join(filter(None, [f"{row['progress']:.0%}", row["progress_message"], data]))
+
+
+def _name(row: Any) -> str:
+    name: str = row["name"]
+    return f"{name} ({row['import_path']})" if row["import_path"] else name
 
 
 def _state(row: Any) -> str:
@@ -159,6 +165,7 @@ def _id_for_key(name: str, key: str) -> str:
     http="GET /tasks",
     show=table(
         "id name state attempts due worker progress error",
+        name=_name,
         state=_state,
         due=_time("due"),
         progress=_progress,
@@ -466,11 +473,20 @@ async def delete(node: Node, id: TaskId, *, name: TaskName = "", timeout: float)
     )
 
 
+def _bulk_prompt(given: Arguments) -> str:
+    name, function = given["name"], given.get("function")
+    owner = f"{function} in {name}" if function else name
+    return (
+        f"this will {given['action']} all {given['state']} tasks of {owner}, including any "
+        "compensations"
+    )
+
+
 @operation(
     "task.bulk",
     scope=WRITE,
     http="POST /task-batches",
-    confirm="this will {action} the chosen {state} tasks of {name}, including any compensations",
+    confirm=_bulk_prompt,
     confirm_if=lambda given: given["action"] != "retry",
     show=_with_notice("{count} changed"),
     is_batched=True,
@@ -489,28 +505,52 @@ async def bulk(
     ACTION is `cancel`, `retry` or `delete`. The command is recorded in the audit log.
 
     Args:
-        function: In a queue of `django.tasks`, change only the tasks with this import path.
+        function: In a queue of `django.tasks`, change only the tasks with this import path,
+            which `microos task list` shows in parentheses.
 
     Examples:
         microos task bulk retry mailer.send_mail failed
         microos task bulk cancel mailer.send_mail queued --yes
         microos task bulk retry django.mysite.default failed --function mail.tasks.send_mail
     """
+    from microos.task._inspector import ListTasks, SelectTasks
     from microos.task._tasks import STATES_BY_ACTION, change_all
 
     # A rule that denies changing one task must not be bypassed by changing them all.
     features_of(node).kernel.access.require_scope(f"task.{action}", WRITE)
     if state not in STATES_BY_ACTION[action]:
         raise RejectedError(f"cannot {action} tasks in the state {state!r}")
-    if not await node.tasks.search(name, state=state, limit=1, timeout=timeout):
-        return TasksChangedInBulk()
+
+    # Django's `async def` tasks are stored under a second name, although their queue is the same.
+    inspector = features_of(node).task_inspector
+    names = [name]
+    if function and f"{name}:async" in await inspector.names(None, timeout):
+        names.append(f"{name}:async")
+
     which = f"all {state} tasks of {function}" if function else f"all {state} tasks"
-    await features_of(node).task_auditor.record(action, name, which, timeout)
-    changed = await change_all(node.tasks, action, name, state, timeout, function or "")
+    changed = TasksChangedInBulk()
+    with MultiStepChange() as steps:
+        for each in names:
+            selection = SelectTasks(frozenset([each]), (state,), wrapped=function or "")
+            if not (await inspector.read(selection, timeout)).selected:
+                continue
+            await features_of(node).task_auditor.record(action, each, which, timeout)
+            part = await change_all(node.tasks, action, each, state, timeout, function or "")
+            changed.count += part.count
+            changed.spared += part.spared
+            changed.given_up += part.given_up
+            if changed.count:
+                steps.progress = f"{changed.count} tasks of {name} have been changed"
+
     if changed.spared:
         changed.notice = f"{changed.spared} spared, because {_WHY_SPARED[action]}"
     elif changed.given_up:
         changed.notice = f"compensations given up: {changed.given_up}; undo that work by hand"
+    elif function and not changed.count:
+        listing = ListTasks(frozenset(names), (state,), limits.TASKS_LISTED_MAX)
+        tasks = (await inspector.read(listing, timeout)).tasks
+        if others := ", ".join(sorted({each.import_path or each.name for each in tasks})):
+            changed.notice = f"{function} has no {state} tasks here, but these do: {others}"
     return changed
 
 

@@ -23,6 +23,15 @@ def require_seconds(argument: str, value: object) -> None:
         )
 
 
+def require_unix_time(argument: str, value: object) -> None:
+    """Raise a `TypeError` that names the argument if `value` is not a number."""
+    if not isinstance(value, Real):
+        raise TypeError(
+            f"{argument} must be a Unix time, such as `time.time() - 3600` or a datetime's "
+            f"`timestamp()`, got {type(value).__name__} {value!r}"
+        )
+
+
 def require_count(argument: str, value: object) -> None:
     """Raise an error that names the argument if `value` is not a non-negative integer."""
     if not isinstance(value, int):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from datetime import UTC, datetime
 from typing import Any, cast
 
 import pytest
@@ -213,3 +214,13 @@ async def test_reads_of_events_take_a_timeout(app: App) -> None:
     assert len(await node.events.chain("ann", timeout=PATIENCE)) == 1
     with pytest.raises(UnavailableError, match=r"event\.search timed out after 0 s"):
         await node.events.search("order.*", timeout=0)
+
+
+async def test_a_time_of_the_wrong_type_is_not_described_as_a_duration(app: App) -> None:
+    node = await app.open()
+    time: Any = datetime(2030, 1, 1, tzinfo=UTC)
+
+    with pytest.raises(TypeError, match="since must be a Unix time"):
+        node.events.topic("order.placed").subscribe(since=time)
+    with pytest.raises(TypeError, match="until must be a Unix time"):
+        await node.events.search("order.placed", until=time)

@@ -12,8 +12,10 @@ from microos import blocking
 from microos._contracts import subschema
 from microos._contracts.changes import find_changes
 from microos._contracts.document import DescribedEvent, ServiceContract, format_contract
+from microos._endpoints.remote import OPTION_TYPES as CALL_OPTIONS
 from microos.service._contract import describe
 from microos.settings import Settings
+from microos.task._tasks import OPTION_TYPES as ENQUEUE_OPTIONS
 from tests.support.processes import eventually
 from tests.support.terminal import microos
 from tests.unit.contracts.versions import PRELUDE, run_source
@@ -305,6 +307,16 @@ def test_a_change_is_named_along_with_whom_it_affects(template: str, case: str) 
     old, new, *expected = map(str.strip, case.splitlines())
 
     assert changes(template, old, new) == "".join(expected)
+
+
+@pytest.mark.parametrize("name", CALL_OPTIONS | ENQUEUE_OPTIONS)
+@pytest.mark.parametrize(("kind", "options"), [("rpc", CALL_OPTIONS), ("task", ENQUEUE_OPTIONS)])
+def test_adding_a_parameter_with_the_name_of_an_option_is_breaking(
+    kind: str, options: dict[str, Any], name: str
+) -> None:
+    verdict, *_ = changes(function(kind, "%"), "a: int", f"a: int, {name}: int = 0").split()
+
+    assert verdict == ("breaking" if name in options else "compatible")
 
 
 @pytest.mark.parametrize("header", ["class N(Struct, kw_only=True)", "class N(BaseModel)"])

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from microos import ConflictError, Service
+from microos import ConflictError, Service, remote
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._base.encoding.jsonable import to_jsonable
+from microos.task._tasks import wrapping_stub
 from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.terminal import microos
 
 pytestmark = pytest.mark.sim
 
@@ -91,3 +94,63 @@ def test_an_operator_finds_retries_and_cancels_tasks() -> None:
         ]
 
     run_cluster(scenario, 1, services=lambda _: [mailer])
+
+
+def test_an_operator_learns_which_django_function_failed_and_retries_only_that() -> None:
+    site, queue = Service("site"), "site.default"
+
+    @site.task(name="default", attempts=1)
+    async def run_def() -> None:
+        raise KeyError
+
+    @site.task(name="default:async", attempts=1)
+    async def run_async_def() -> None:
+        raise KeyError
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node, kernel = cluster[0], cluster[0]._kernel
+        caller = AdminCaller(node, kernel.runtime.clock, kernel.access, 5.0)
+
+        async def run(operation: str, /, **arguments: Any) -> Any:
+            return to_jsonable(await operations()[operation].invoke(caller, arguments))
+
+        async def retry(function: str) -> Any:
+            chosen = {"name": queue, "state": "failed", "function": function}
+            return await run("task.bulk", action="retry", **chosen)
+
+        await node.tasks.enqueue(wrapping_stub(queue, "mail.send"))
+        for path in "mail.fetch", "mail.poll":
+            await node.tasks.enqueue(wrapping_stub(f"{queue}:async", path))
+        await cluster.sleep(3.0)
+
+        listed = await run("task.list", state="failed")
+        assert [each["import_path"] for each in listed] == ["mail.poll", "mail.fetch", "mail.send"]
+        assert f"{queue} failed --function mail.send" in str(await run("doctor"))
+        typo = await retry("mail.sent")
+        assert typo["count"] == 0 and "mail.fetch, mail.poll, mail.send" in typo["notice"]
+        assert (await retry("mail.fetch"))["count"] == 1
+        assert (await retry("mail.send"))["count"] == 1
+
+    run_cluster(scenario, 1, services=lambda _: [site])
+
+
+def test_the_confirmation_of_a_bulk_change_names_the_function(tmp_path: Path) -> None:
+    command = ["task", "bulk", "delete", "site.default", "failed", "--function", "mail.send"]
+
+    ended = microos("--node", str(tmp_path), *command)
+
+    assert ended.returncode != 0 and "mail.send" in ended.stderr
+
+
+def test_an_argument_that_a_stub_takes_for_an_option_is_explained() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        stub: Any = remote("mailer.send", returns=str)
+
+        with pytest.raises(TypeError, match=r"with_options\(\)\.enqueue"):
+            await cluster[0].tasks.enqueue(stub, id=7)
+        with pytest.raises(TypeError, match=r"with_options\(\)\.call"):
+            await cluster[0].call(stub, key=7)
+
+    run_cluster(scenario, 1)
