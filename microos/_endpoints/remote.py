@@ -105,23 +105,26 @@ def take_options(
 
     Raises:
         TypeError: If a keyword could be either an option or an argument, or if the contract has no
-            signature and an option's value has the wrong type.
+            signature and a string option has another type.
     """
     options = {}
     positions = contract.positions
     for name in list(keywords):
         if name not in types:
             continue
-        if positions is None and not isinstance(keywords[name], types[name]):
-            # Converting the value would silence the error, and turn an argument into the option.
-            remedy = f"write `with_options().{method}(..., {name}=...)`" if method else ""
+        value = keywords[name]
+        if positions is None and str in types[name] and not isinstance(value, types[name]):
+            # The usual advice to convert it with `str()` would turn an argument into the option.
+            remedy = "pass it by position"
+            if method:
+                remedy = f"write `with_options().{method}(..., {name}=...)`"
             raise TypeError(
-                f"the option {name!r} can't be {keywords[name]!r}, so nothing was sent; if it is "
-                f"an argument of {contract.name}, {remedy or 'pass it by position'}"
+                f"the option {name} must be a str, got {type(value).__name__} {value!r}; if it is "
+                f"an argument of {contract.name}, {remedy}"
             )
         if positions is None or positions.get(name, -1) < count:
             options[name] = keywords.pop(name)
-        elif isinstance(keywords[name], types[name]):
+        elif isinstance(value, types[name]):
             remedy = "pass the argument by position, or rename the parameter"
             if method:
                 remedy = (

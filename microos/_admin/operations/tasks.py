@@ -511,7 +511,7 @@ async def bulk(
     Examples:
         microos task bulk retry mailer.send_mail failed
         microos task bulk cancel mailer.send_mail queued --yes
-        microos task bulk retry django.mysite.default failed --function mail.tasks.send_mail
+        microos task bulk retry django.site.mail failed --function app.tasks.send
     """
     from microos.task._inspector import ListTasks, SelectTasks
     from microos.task._tasks import STATES_BY_ACTION, change_all
