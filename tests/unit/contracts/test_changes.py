@@ -309,7 +309,7 @@ def test_a_change_is_named_along_with_whom_it_affects(template: str, case: str) 
     assert changes(template, old, new) == "".join(expected)
 
 
-@pytest.mark.parametrize("name", CALL_OPTIONS | ENQUEUE_OPTIONS)
+@pytest.mark.parametrize("name", {**CALL_OPTIONS, **ENQUEUE_OPTIONS})
 @pytest.mark.parametrize(("kind", "options"), [("rpc", CALL_OPTIONS), ("task", ENQUEUE_OPTIONS)])
 def test_adding_a_parameter_with_the_name_of_an_option_is_breaking(
     kind: str, options: dict[str, Any], name: str
