@@ -95,9 +95,8 @@ def restore(target: CommandTarget, file: Path, yes: bool, **options: Any) -> Non
             return client.upload("restore", data, is_preview=is_preview, **options)
 
     if not yes:
-        # Only a node can decrypt the file, and so tell what it lacks.
-        lacks = upload(is_preview=True).get("notices", ())
-        confirm(", and ".join(["the cluster's current data will be overwritten", *lacks]))
+        # Only a node can decrypt the file, and so tell its date and what it lacks.
+        confirm(", and ".join(upload(is_preview=True)["notices"]))
     result = upload(is_preview=False)
     text = "\n".join([f"restored from {file}", *result.get("notices", ())])
     target.show({"file": str(file), "bytes": len(data), **result}, text)

@@ -244,8 +244,9 @@ async def _encode(
     kernel = features.kernel
     files, lacks = copied.files, tuple(copied.lacks)
     cluster_id = kernel.local.cluster_id.hex()
+    taken_at = kernel.runtime.clock.wall()
     header = BackupHeader(
-        epoch, len(chunks), FORMAT, cluster_id, lacks, copied.missing, complete_until
+        epoch, len(chunks), FORMAT, cluster_id, lacks, copied.missing, complete_until, taken_at
     )
     nonce = b"" if kernel.keyring is None else kernel.runtime.entropy(12)
     # Encoding and encrypting a large backup would block the event loop.

@@ -56,12 +56,13 @@ _OVERRIDE = (
 )
 _PROBLEMS = {
     "plain": f"the file is not encrypted, so anyone could have written it; {_OVERRIDE}",
-    "forged": "the file is corrupt, has been tampered with, or belongs to a cluster with another "
-    "label; use a different backup, or start the nodes with the original label",
-    "unknown_key": "the file is corrupt or was encrypted with a different secret; start the nodes "
-    "with the secret and label that the cluster had when the backup was taken",
-    "encrypted": "the file is encrypted or corrupt; start the nodes with the secret and cluster "
-    "label that were used to create the backup",
+    "forged": "the file is corrupt or not a backup, has been tampered with, or belongs to a "
+    "cluster with another label; use a different backup, or start the nodes with the original "
+    "label",
+    "unknown_key": "the file is corrupt, not a backup, or encrypted with a different secret; start "
+    "the nodes with the secret and label that the cluster had when the backup was taken",
+    "encrypted": "the file is encrypted or corrupt, or not a backup; start the nodes with the "
+    "secret and cluster label that were used to create the backup",
 }
 """Explains each reason for which a backup can fail authentication."""
 
@@ -83,6 +84,8 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """For each group whose unfinished events the file lacks, at least how many."""
     complete_until: float = 0.0
     """The Unix time up to which it has all dead letters, or 0 if unknown, as in format 6."""
+    taken_at: Annotated[float, msgspec.Meta(ge=0, lt=1e11)] = 0.0
+    """The Unix time at which it was taken, or 0 in format 6 and earlier."""
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):

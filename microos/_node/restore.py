@@ -12,6 +12,7 @@ command that failed, so we start over for as long as there is time.
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -50,7 +51,7 @@ from microos.event._groups.restored import (
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import EventStateMachine
-from microos.event._store import EventPage
+from microos.event._restore import GROUP_TOPICS, LogChoice, LogComparison
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.configuration import voters
 from microos.raft.entry import CommandStamp
@@ -93,9 +94,19 @@ class _SubscriptionsGrewError(Exception):
 async def preview(
     features: Features, data: bytes, *, allow_unauthenticated: bool, timeout: float
 ) -> tuple[str, ...]:
-    """Return what `restore` would, without changing anything."""
-    deadline = features.kernel.runtime.clock.now() + timeout
-    return (await _plan(features, data, allow_unauthenticated, deadline)).lacks
+    """Describe what `restore` would overwrite and lose, without changing anything."""
+    kernel = features.kernel
+    deadline = kernel.runtime.clock.now() + timeout
+    plan = await _plan(features, data, allow_unauthenticated, deadline)
+    backup = "a backup that doesn't record its date"
+    if plan.taken_at:
+        backup = f"the backup of {datetime.fromtimestamp(plan.taken_at, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    return (
+        f"the data of the cluster {kernel.settings.cluster!r} that includes the node "
+        f"{kernel.name!r} will be overwritten with {backup}",
+        *(f"the backup lacks {each}" for each in plan.lacks),
+        *plan.warnings,
+    )
 
 
 async def restore(
@@ -108,6 +119,7 @@ async def restore(
     ends_epoch = 0
     while True:
         plan = await _plan(features, data, allow_unauthenticated, deadline)
+        deadline += plan.reading_time  # No default timeout suits every size of log.
         # Starting over must not turn the loser of two overlapping restores into a later one.
         ends_epoch = ends_epoch or plan.ends_epoch
         await kernel.log.require_data_dirs("the backup's data", deadline - clock.now())
@@ -138,6 +150,11 @@ class _Plan(NamedTuple):
     upload: bytes
     """The encoded `Replacement`."""
     lacks: tuple[str, ...]
+    warnings: tuple[str, ...]
+    """See `LogChoice`."""
+    taken_at: float
+    reading_time: float = 0.0
+    """The seconds that it took to compare the event logs."""
 
 
 async def _plan(
@@ -152,6 +169,9 @@ async def _plan(
         await kernel.log.barrier(timeout=deadline - clock.now())
         ends_epoch = (await kernel.log.wait_joined(deadline)).state_machines.epoch
         source = file.header.cluster_id or _guess_cluster_id(kernel, file)
+        began = clock.now()
+        choice = await _choose_log(features, file, timeout=deadline - began)
+        reading_time = clock.now() - began
         adapt = partial(
             _adapt,
             file,
@@ -160,10 +180,11 @@ async def _plan(
             is_own=source == kernel.local.cluster_id.hex(),
             running=dict(features.peering.state_machine.peerings),
             subscriptions=_subscriptions(features),
-            own_log=await _own_log(features, file, deadline),
+            choice=choice,
             by=EventOperator(clock.wall(), kernel.access.actor(), kernel.name),
         )
         plan: _Plan = await kernel.runtime.work(adapt)
+        plan = plan._replace(reading_time=reading_time)
     except (StorageError, RemoteProtocolError) as error:
         # The snapshot decoder's own advice is meant for a member's snapshots.
         is_corrupt = error.reason == "damaged"
@@ -189,13 +210,34 @@ def _guess_cluster_id(kernel: Kernel, file: BackupFile) -> str:
     return kernel.local.cluster_id.hex() if is_ours else ""
 
 
-async def _own_log(features: Features, file: BackupFile, deadline: float) -> EventPage | None:
-    """Describe our event log, if the backup is this cluster's and lacks some groups' events."""
+async def _choose_log(features: Features, file: BackupFile, *, timeout: float) -> LogChoice:
+    """Decide whether we keep our event log, which may have the events that the backup lacks."""
     kernel = features.kernel
-    if not file.header.missing or file.header.cluster_id != kernel.local.cluster_id.hex():
-        return None
-    with features.event_parts.read_timeout("restore", deadline - kernel.runtime.clock.now()):
-        return await features.event_parts.store.search(EventFilter(), limit=0)
+    parts = features.event_parts
+    missing = file.header.missing
+    if not missing or file.header.cluster_id != kernel.local.cluster_id.hex():
+        return LogChoice(keeps_log=False, lost=missing)
+
+    comparison: LogComparison = await kernel.runtime.work(partial(_begin_comparison, file))
+    with parts.read_timeout("restore", timeout):
+        end = await parts.store.search(EventFilter(), limit=0)
+    if not comparison.is_same_log(end):
+        return LogChoice(keeps_log=False, lost=missing)
+    position = 0
+    while position < comparison.last:
+        with parts.read_timeout("restore", timeout):
+            page = await parts.store.read(position, GROUP_TOPICS, until=kernel.runtime.clock.now())
+        await kernel.runtime.work(partial(comparison.add, page.events))
+        position = page.position
+    return comparison.choose(missing)
+
+
+def _begin_comparison(file: BackupFile) -> LogComparison:
+    copies = empty_state()
+    CompositeStateMachine(1, copies).replace(file.chunks)
+    (events,) = [copy for copy in copies if isinstance(copy, EventStateMachine)]
+    (groups,) = [copy for copy in copies if isinstance(copy, GroupStateMachine)]
+    return LogComparison(events, groups, file.files)
 
 
 def _adapt(
@@ -206,7 +248,7 @@ def _adapt(
     is_own: bool,
     running: dict[str, Peering],
     subscriptions: dict[str, Subscription],
-    own_log: EventPage | None,
+    choice: LogChoice,
     by: EventOperator,
 ) -> _Plan:
     """Change a backup's state to what this cluster is to have after the restore.
@@ -216,7 +258,7 @@ def _adapt(
         source: The ID of the cluster that was backed up.
         is_own: Whether that is this cluster.
         running, subscriptions: The peerings and the groups that this cluster has now.
-        own_log: The result of `_own_log`.
+        choice: Which event log the cluster is to have.
         by: Who restores the backup, and when.
 
     Raises:
@@ -230,18 +272,7 @@ def _adapt(
     numbers = state.replace(file.chunks)
     lacks = describe_missing(numbers) if file.header.lacks is None else file.header.lacks
     (events,) = [copy for copy in copies if isinstance(copy, EventStateMachine)]
-    # Replacing our log with an incomplete copy would erase the very events that the copy lacks. But
-    # the backup's offsets only apply to the log that it was taken from, and would skip the events
-    # of any other. And once ours may have dropped an event that the file has, the rewound groups
-    # would skip that one, unnoticed, so the file's log with its reported gaps is the better one.
-    keeps_log = (
-        own_log is not None
-        and own_log.provenance == events.provenance
-        and own_log.position >= events.last
-        and own_log.expired <= events.expired
-        and own_log.forgotten <= events.forgotten
-        and not events.expired_chunks()
-    )
+    keeps_log = choice.keeps_log
     if keeps_log:
         numbers = tuple([each for each in numbers if each != events.number])
 
@@ -250,7 +281,7 @@ def _adapt(
             copy.pause_all_except(running)
         elif isinstance(copy, GroupStateMachine) and copy.number in numbers:
             for name, group in copy.groups.items():
-                if not keeps_log and (count := file.header.missing.get(name)):
+                if count := choice.lost.get(name):
                     group.loss = GroupLoss(group.loss.count + count, by.time)
             if left_out := keep_subscriptions(
                 copy, events, subscriptions, is_own_backup=is_own, keeps_log=keeps_log
@@ -274,7 +305,10 @@ def _adapt(
             copy.provenance = provenance.after_restore(source, file.header.epoch, copy.last, epoch)
     files = {} if keeps_log else file.files
     replacement = Replacement(epoch, mark.time, state.snapshot_only(numbers), files)
-    return _Plan(ends_epoch, subscriptions, numbers, encode(replacement), lacks)
+    upload = encode(replacement)
+    return _Plan(
+        ends_epoch, subscriptions, numbers, upload, lacks, choice.warnings, file.header.taken_at
+    )
 
 
 class _Restorer:

@@ -136,13 +136,13 @@ async def restore(
     if is_preview:
         from microos._node.restore import preview
 
-        lacks = await preview(
+        warnings = await preview(
             features_of(node),
             contents,
             allow_unauthenticated=allow_unauthenticated,
             timeout=caller.timeout,
         )
-        return Restored([f"the backup lacks {each}" for each in lacks])
+        return Restored(list(warnings))
     lacks = await node.restore(
         contents, allow_unauthenticated=allow_unauthenticated, timeout=caller.timeout
     )

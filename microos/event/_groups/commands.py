@@ -273,6 +273,8 @@ class ListDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=13):
     positions: Annotated[tuple[_Position, ...], msgspec.Meta(max_length=limits.EVENTS_PER_CHUNK)]
     """The unresolved ones, in ascending order."""
     until: _Position
+    is_doubtful: bool = False
+    """Whether some of them may have been skipped without a record."""
 
 
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):

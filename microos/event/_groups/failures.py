@@ -66,6 +66,7 @@ class FailuresSnapshot(msgspec.Struct, frozen=True, array_like=True):
     older: dict[str, bytes] | None = None
     """The positions as little-endian 64-bit integers. None in format 6 and earlier."""
     older_retrying: tuple[int, ...] = ()
+    doubtful_until: dict[str, int] = {}
 
 
 class GroupFailures:
@@ -88,6 +89,8 @@ class GroupFailures:
         """Those among them that a retry has claimed."""
         self.keeps_positions = state.older is not None
         """False while entries of format 6 and earlier replay, which evict to `unlisted` instead."""
+        self._doubtful_until = dict(state.doubtful_until)
+        """By topic, the position up to which format 6 may have lost the record of a skip."""
         self.unlisted = dict(state.unlisted)
         """For each topic, the range of the unresolved dead letters that such entries evicted."""
         self.in_broker = {each.error.position: each for each in state.in_broker}
@@ -105,6 +108,7 @@ class GroupFailures:
             if self.keeps_positions
             else None,
             tuple(sorted(self._older_retrying)),
+            self._doubtful_until,
         )
 
     def add_new(self, letters: tuple[NewDeadLetter, ...]) -> None:
@@ -298,7 +302,9 @@ class GroupFailures:
         if position == unlisted.last:
             del self.unlisted[topic]
 
-    def list_range(self, topic: str, positions: Sequence[int], until: int) -> None:
+    def list_range(
+        self, topic: str, positions: Sequence[int], until: int, *, is_doubtful: bool
+    ) -> None:
         """Replace a topic's unlisted range, up to a position, with its unresolved dead letters."""
         unlisted = self.unlisted.get(topic)
         if unlisted is None or until < unlisted.first or not self.keeps_positions:
@@ -307,11 +313,18 @@ class GroupFailures:
         found = {each for each in positions if unlisted.first <= each <= last}
         found -= self.letters.keys()
         if found:
+            if is_doubtful:
+                self._doubtful_until[topic] = last
             self._older[topic] = array("Q", sorted(found.union(self._older.get(topic, ()))))
         unlisted.first = last + 1
         unlisted.count = max(1, unlisted.count - len(found))
         if last == unlisted.last:
             del self.unlisted[topic]
+
+    def doubtful(self, topic: str) -> Sequence[int]:
+        """Return a topic's unresolved dead letters that may have been skipped in format 6."""
+        positions: Sequence[int] = self._older.get(topic, ())
+        return positions[: bisect_right(positions, self._doubtful_until.get(topic, 0))]
 
     def discard(self, topic: str) -> None:
         """Skip all of a topic's dead letters, except for those that are being retried."""

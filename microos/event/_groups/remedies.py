@@ -477,10 +477,10 @@ class EventFailures:
         Such a range doesn't say which of them have been skipped, so we ask the audit log.
 
         Raises:
-            ConflictError: If that has forgotten some records, so that the operator must decide.
+            ConflictError: If that has forgotten some records, until the operator has decided on
+                each dead letter. A single warning wouldn't do, because its response may be lost.
         """
         await self._kernel.log.barrier(timeout=timeout)
-        doubtful = []
         for group, failures in list(self._state_machine.failures.items()):
             if (unlisted := failures.unlisted.get(topic)) is None:
                 continue
@@ -488,23 +488,24 @@ class EventFailures:
             skipped, is_certain = self._state_machine.skipped_letters(group)
             letters = EventFilter((topic + DEAD_LETTER_SUFFIX,), metadata={FAILED_GROUP: group})
             pages = PageIterator(self._reads, letters, first - 1)
-            count = 0
             async for page in pages:
                 found = [e.position for e in page if e.position <= last]
                 positions = tuple([each for each in found if each not in skipped])
-                count += len(positions)
-                command = ListDeadLetters(group, topic, positions, pages.position)
+                command = ListDeadLetters(group, topic, positions, pages.position, not is_certain)
                 await self._kernel.log.execute(GroupStateMachine, command, timeout=timeout)
                 if pages.position >= last:
                     break
-            if count and not is_certain:
-                doubtful.append(f"{count} of the group {group!r}, up to {last:x}")
+        doubtful = [
+            f"{len(in_doubt)} of the group {group!r}, up to {in_doubt[-1]:x}"
+            for group, failures in self._state_machine.failures.items()
+            if (in_doubt := failures.doubtful(topic))
+        ]
         if doubtful:
             raise ConflictError(
                 f"nothing was retried, because some dead letters of {topic!r} from before the "
                 f"upgrade may have been skipped already, which wasn't recorded: "
-                f"{'; '.join(doubtful)}; `microos event dead-letters GROUP` now lists them, "
-                "so skip those that must not run again, and repeat this command"
+                f"{'; '.join(doubtful)}; `microos event dead-letters GROUP` lists them, "
+                "so retry or skip each of them by its ID, and then repeat this command"
             )
 
     async def _redelivery_ids(self, topic: str, *, after: int) -> set[str]:

@@ -82,7 +82,7 @@ from microos.raft.state_machine import RoutineEntry, TypedStateMachine
 NUMBER = 4
 
 CHECK_INTERVAL = 600.0
-"""Seconds between two `CheckHolds`, while any group waits for a consumer."""
+"""Seconds between two `CheckHolds`, while anything waits for running time to pass."""
 
 STANDBY_CHECKS = 6
 """After this many checks without a sign of it, a release that stood by counts as rolled back."""
@@ -125,6 +125,20 @@ class _GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     clock: RunningClock | None = None
     holds_version: int = 0
     restore: _Restore | None = None
+
+
+_SKIP_ACTION = "skip dead letter"
+
+
+def _describe_letters(positions: tuple[int, ...], topic: str) -> str:
+    """Return an audit record's details. `_first_letter` reads them, also those of format 6."""
+    others = f" and {len(positions) - 1} more" if len(positions) > 1 else ""
+    return f"event {positions[0]:x}{others} of {topic}"
+
+
+def _first_letter(details: str) -> int:
+    """Return the first position in the result of `_describe_letters`. A skip has only one."""
+    return int(details.split()[1], 16)
 
 
 def _is_named_after(group: str, service: str) -> bool:
@@ -212,8 +226,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             case DiscardDeadLetters():
                 events.append(GroupChanged(command.group))
                 return GroupCommandApplied(discarded=self._discard(command, stamp))
-            case ListDeadLetters(name, topic, positions, until):
-                self.failures[name].list_range(topic, positions, until)
+            case ListDeadLetters(name, topic, positions, until, is_doubtful):
+                self.failures[name].list_range(topic, positions, until, is_doubtful=is_doubtful)
                 events.append(GroupChanged(name))
                 return GroupCommandApplied()
             case RecordLoss():
@@ -579,9 +593,8 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
             self.holds_version += 1  # A retry has taken up a dead letter that nobody had recorded.
         # A retry is audited before its events are republished, which a crash might prevent later.
         if accepted and body.state in ("retrying", "skipped"):
-            action = "skip dead letter" if body.state == "skipped" else "retry dead letter"
-            others = f" and {len(accepted) - 1} more" if len(accepted) > 1 else ""
-            self._audit(body, action, f"event {accepted[0]:x}{others} of {body.topic}", stamp)
+            action = _SKIP_ACTION if body.state == "skipped" else "retry dead letter"
+            self._audit(body, action, _describe_letters(accepted, body.topic), stamp)
         return accepted
 
     def _discard(self, body: DiscardDeadLetters, stamp: CommandStamp) -> int:
@@ -744,15 +757,17 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
     def skipped_letters(self, name: str) -> tuple[set[int], bool]:
         """Return the dead letters that the audit log shows as skipped, and whether that is all."""
         records = list(self.audit)
-        skips = [e for e in records if (e.action, e.target) == ("skip dead letter", name)]
-        # They are skipped one at a time, and the details read "event POSITION of TOPIC".
-        positions = {int(each.details.split()[1], 16) for each in skips}
+        skips = [e for e in records if (e.action, e.target) == (_SKIP_ACTION, name)]
+        positions = {_first_letter(each.details) for each in skips}
         return positions, len(records) < limits.EVENT_AUDIT_RECORDS
 
     def needs_checks(self) -> bool:
-        """Return whether some hold will end unless a consumer joins."""
-        return any(
-            group.standbys if group.consumers else group.hold != "ended"
+        """Return whether anything waits for running time, which only passes with commands."""
+        # A restore begins the week anew for a group that it adds, even if its hold has ended.
+        return self._letters_missing_since() is not None or any(
+            group.standbys
+            if group.consumers
+            else group.hold != "ended" or self.idle_time(group) < ABANDONED_AFTER
             for group in self.groups.values()
         )
 

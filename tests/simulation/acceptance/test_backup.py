@@ -147,9 +147,23 @@ def test_a_backup_of_all_events_that_do_not_fit_has_those_that_a_group_needs(
     scenario()
 
 
-@pytest.mark.parametrize("fate", ["disks lost", "handled and expired"])
-def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
-    seed: int, monkeypatch: pytest.MonkeyPatch, fate: str
+@pytest.mark.parametrize(
+    ("fate", "welcomes", "lost", "warning"),
+    [
+        ("disks lost", 1, (16, 0), "lacks the events"),
+        ("restored", 1, (16, 0), "lacks the events"),
+        ("others expired", 0, (0, 0), "lacks the events"),
+        ("handled and expired", 1, (0, 1), "need: 1 of the group 'mail'"),
+        ("handled and expired", 17, (16, 0), "cluster has: 16 of the group 'books'"),
+    ],
+)
+def test_an_incomplete_backup_loses_as_little_as_it_can_and_reports_it(
+    seed: int,
+    monkeypatch: pytest.MonkeyPatch,
+    fate: str,
+    welcomes: int,
+    lost: tuple[int, int],
+    warning: str,
 ) -> None:
     mail = microos.Service("mail")
     welcomed: list[str] = []
@@ -163,7 +177,8 @@ def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
         await redeploy(nodes, WORKER, mail)
         await nodes[WORKER].wait_ready()
         await leave_orders_waiting(nodes)
-        await nodes[0].events.topic("welcome", str).publish("ada")
+        for _ in range(welcomes):
+            await nodes[0].events.topic("welcome", str).publish("ada")
         with monkeypatch.context() as patch:
             set_limits(patch, SNAPSHOT_MAX=5 * len(PADDING))
             with pytest.raises(
@@ -176,6 +191,8 @@ def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
             for number in range(4):
                 nodes.restart(number, disk=False)
             await nodes.ready()
+        elif fate == "restored":
+            await nodes[0].restore(await nodes[0].backup())
         else:
             await redeploy(nodes, WORKER, mail)
             await nodes[0].events.retention(seconds=24)
@@ -184,13 +201,18 @@ def test_an_incomplete_backup_loses_only_the_largest_backlog_and_reports_it(
             await redeploy(nodes, WORKER, microos.Service("idle"))
             welcomed.clear()
 
-        await nodes[WORKER].restore(caught.value.data)
+        data = caught.value.data
+        preview = await nodes.ask(0, "restore", data=data, is_last=True, is_preview=True)
+        assert "will be overwritten with the backup of 20" in preview["notices"][0]
+        assert warning in preview["notices"][-1]
+        await nodes[WORKER].restore(data)
 
-        lost = {each.name: each.lost for each in await nodes[0].events.groups()}
-        assert lost == {"books": 16, "mail": 0}
+        groups = {each.name: each.lost for each in await nodes[0].events.groups()}
+        assert (groups["books"], groups["mail"]) == lost
+        assert bool(await nodes[0].events.search("order.paid")) == (not lost[0])
         await redeploy(nodes, WORKER, mail)
         await nodes.sleep(10.0)
-        assert welcomed == ["ada"]
+        assert welcomed == ["ada"] * (welcomes - lost[1])
 
     scenario()
 

@@ -113,7 +113,9 @@ def test_restoring_a_backup_of_format_6_without_events_says_so() -> None:
         data = encode_snapshot(file.mark, [header, *chunks])
         await cluster[0].config.set("orders", 1)
         preview = await cluster.ask(0, "restore", data=data, is_last=True, is_preview=True)
-        assert "lacks the events" in preview["notices"][0]
+        assert repr(cluster[0].name) in preview["notices"][0]
+        assert "doesn't record its date" in preview["notices"][0]
+        assert "lacks the events" in preview["notices"][1]
         assert (await cluster[0].config.read_latest("orders")).value == 1
         assert not cluster[0].auth.audit()
 
@@ -139,6 +141,7 @@ def test_a_cluster_with_a_secret_only_restores_a_backup_that_it_can_authenticate
 
         for data, is_allowed, problem in (
             (plain, False, "is not encrypted"),
+            (b"a shopping list", True, "not a backup"),
             (foreign, True, "a different secret"),
             (tampered, True, "has been tampered with"),
         ):

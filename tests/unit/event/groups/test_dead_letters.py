@@ -6,6 +6,7 @@ import pytest
 
 from microos import Service
 from microos._base import limits
+from microos._node.internals import features_of
 from microos.errors import ConflictError, LimitError, UncertainError
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -134,6 +135,36 @@ def test_dead_letters_count_until_they_are_resolved(
         assert await events.retry("order.placed") == 1
         await cluster.sleep(2.0)
         assert len(mailer.handled) == 8
+
+    run_cluster(scenario, 1, services=lambda _: [mailer.service])
+
+
+@pytest.mark.slow
+def test_a_repeated_retry_republishes_no_dead_letter_that_may_have_been_skipped(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "DEAD_LETTERS_LISTED", 2)
+    mailer = Mailer(1, dict.fromkeys(range(3), 1))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events = cluster[0].events
+        await cluster.sleep(2.0)
+        groups = features_of(cluster[0]).event_parts.consumer_groups.state_machine
+        groups.failures["mailer"].keeps_positions = False  # As in format 6.
+        await events.topic("order.placed").publish_many(range(3), keys=["a"] * 3)
+        await cluster.sleep(5.0)
+        groups.failures["mailer"].keeps_positions = True
+        monkeypatch.setattr(limits, "EVENT_AUDIT_RECORDS", 0)  # It counts as full.
+
+        for _ in range(2):
+            with pytest.raises(ConflictError, match="may have been skipped"):
+                await events.retry("order.placed")
+        oldest, *_others = await events.dead_letters("mailer")
+        assert await events.skip("mailer", oldest.id)
+        assert await events.retry("order.placed") == 2
+        await cluster.sleep(2.0)
+        assert mailer.handled == [1, 2]
 
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
 

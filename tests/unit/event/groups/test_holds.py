@@ -19,6 +19,7 @@ from microos.event._groups.commands import (
     GroupCommandApplied,
     JoinGroup,
     LeaveGroup,
+    ListDeadLetters,
     NewDeadLetter,
     PartitionProgress,
     RecordLoss,
@@ -95,9 +96,11 @@ class Groups:
         interval = int(CHECK_INTERVAL * 1_000_000)
         for time in range(self.time + interval, end, interval):
             stamp = CommandStamp(self.epoch, Index(1), Term(1), time)
-            self.state.execute(CheckHolds(), SessionId(1), stamp, [])
+            if self.state.needs_checks():
+                self.state.execute(CheckHolds(), SessionId(1), stamp, [])
         self.time = end
-        self.apply(CheckHolds())
+        if self.state.needs_checks():
+            self.apply(CheckHolds())
 
     def claim(self, stored: StoredEvent) -> Claim:
         hold = self.state.holds()["g"]
@@ -163,6 +166,53 @@ def test_a_hold_ends_after_a_week_of_running_time_and_spares_the_dead_letters() 
 
     assert groups.join("a").was_abandoned
     assert (groups.claim(event(3)), groups.claim(letter)) == (Claim.FIRM, Claim.FIRM)
+
+
+def test_a_week_after_a_restore_new_groups_look_for_no_missing_dead_letters() -> None:
+    groups = Groups()
+    groups.join("a")
+    groups.state.expect_missing_letters(5.0)
+
+    groups.wait(days=6)
+    groups.join("a", group="early")
+    groups.wait(days=1.01)
+    groups.join("a", group="late")
+
+    assert groups.state.groups["early"].letters_missing_since == 5.0
+    assert groups.state.groups["late"].letters_missing_since is None
+    assert not groups.state.needs_checks()
+
+
+def test_an_abandoned_group_that_a_restore_has_added_makes_room_after_a_week(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    set_limits(monkeypatch, EVENT_GROUPS_MAX=2)
+    groups = Groups()
+    groups.join("a")
+    groups.state.add_idle_group(JoinGroup("old", 0, 0, patterns=("a",), end=0), "ended")
+
+    groups.wait(days=7.01)
+
+    assert groups.join("a", group="new").replaced == "old"
+
+
+def test_dead_letters_that_may_have_been_skipped_stay_in_doubt_until_each_is_resolved(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    set_limits(monkeypatch, DEAD_LETTERS_LISTED=2)
+    groups = Groups()
+    groups.join("a", end=None)
+    groups.commit(20, letters=tuple(NewDeadLetter(n, "a", n - 10) for n in range(11, 15)))
+
+    groups.apply(ListDeadLetters("g", "a", (11, 12), 14, is_doubtful=True))
+    groups.commit(20, letters=(NewDeadLetter(15, "a", 5),))
+    assert list(groups.state.failures["g"].doubtful("a")) == [11, 12]
+
+    groups.apply(ResolveDeadLetters("g", "a", (11,), "skipped", BY))
+    assert list(groups.state.failures["g"].doubtful("a")) == [12]
+    assert groups.state.skipped_letters("g") == ({11}, True)
+    groups.apply(ResolveDeadLetters("g", "a", (12,), "retried", BY))
+    assert not groups.state.failures["g"].doubtful("a")
 
 
 def test_the_week_of_a_group_from_an_older_format_begins_with_the_upgrade() -> None:
