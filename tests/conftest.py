@@ -264,6 +264,7 @@ def _shared(name: str) -> tuple[Any, Any]:
 
 
 postgresql_server, postgresql = _shared("postgresql")
+unusual_postgresql_server, unusual_postgresql = _shared("unusual_postgresql")
 mariadb_server, mariadb = _shared("mariadb")
 cassandra_server, cassandra = _shared("cassandra")
 opensearch_server, opensearch = _shared("opensearch")

@@ -81,6 +81,7 @@ EXEMPT = {
     "kv/_engines/redis.py": ("*", "clients of real servers"),
     "kv/_engines/redis_connections.py": ("*", "clients of real servers"),
     "kv/_engines/postgresql.py": ("*", "clients of real servers"),
+    "kv/_engines/postgresql_connections.py": ("*", "clients of real servers"),
     "kv/_engines/memcached.py": ("*", "clients of real servers"),
     "db/_backend.py": ("*", "the type of times; it reads no clock"),
     "db/_fields.py": ("*", "converts times; it reads no clock"),

@@ -92,7 +92,7 @@ OPTIONAL = (
     *("microos.db._cassandra", "microos.db._opensearch"),
     *("microos.kv._engines.memcached", "microos.kv._engines.redis"),
     *("microos.kv._engines.redis_connections", "microos.kv._engines.redis_sentinel"),
-    "microos.kv._engines.postgresql",
+    *("microos.kv._engines.postgresql", "microos.kv._engines.postgresql_connections"),
     *("microos.db._elasticsearch", "microos.db._search_engine"),
 )
 """Modules that need an extra."""

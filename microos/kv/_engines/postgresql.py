@@ -7,31 +7,22 @@ The writes of a batch are one transaction, so they share a round trip and a sync
 run in the order of their names, which rules out deadlocks between batches. If one of them fails by
 its own fault, the server rolls back all of them, and we send the others again.
 
-Nothing outlives a transaction: no setting, lock or prepared statement. A pooler such as PgBouncer
-may therefore run each one in another session.
-
-This module uses psycopg's binding of libpq instead of its cursors, which can't stop waiting for a
-frozen server, and don't tell which statement of a pipeline has failed.
-
-Source: the PostgreSQL manual, "Pipeline Mode" and "Read Committed Isolation Level".
+Source: the PostgreSQL manual, "Read Committed Isolation Level".
 """
 
 from __future__ import annotations
 
 import logging
 import re
-import select
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from threading import Lock
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import unquote
 
 import msgspec
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
-from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
 from psycopg.pq.abc import PGresult
 
 from microos._base.failures.engine_errors import connection_error, is_rejected_login
@@ -43,6 +34,17 @@ from microos.kv._engines.backend import (
     BackendWrite,
     OrderedBackend,
 )
+from microos.kv._engines.postgresql_connections import (
+    BIGINT,
+    BOOL,
+    BYTEA,
+    CONNECTION_MAX_AGE,
+    TEXT,
+    PipelineError,
+    PipelineStatement,
+    PostgreSQLPool,
+    pack_bigint,
+)
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import EXPIRY_MAX, NO_VERSION, pack_entry, version_to_int
 
@@ -50,11 +52,6 @@ _logger = logging.getLogger("microos.kv")
 
 LOCK_TIMEOUT = 1.0
 """The most seconds that a write waits for a locked row, while the rest of its batch waits too."""
-
-CONNECTION_MAX_AGE = 60.0
-"""Seconds after which a connection is closed. This shrinks the pool after a burst, and leaves a
-server that the host name no longer leads to.
-"""
 
 PURGE_ROWS = 500
 PURGE_DURATION = 1.0
@@ -77,21 +74,6 @@ SELECT quote_ident(current_user), current_setting('fsync'), relpersistence::text
     FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege
 )::text
 FROM (VALUES (to_regclass('microos_keys'))) wanted (id) LEFT JOIN pg_class ON pg_class.oid = id
-"""
-
-# At a stricter level, which may be the database's default, concurrent writes of a key would fail.
-BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
-
-CONFIGURE = """
-SELECT current_setting('transaction_read_only'), set_config('lock_timeout', $1::text, true),
-    CASE WHEN $2 AND current_setting('synchronous_commit') = 'off'
-    THEN set_config('synchronous_commit', 'on', true) END,
-    set_config('enable_sort', 'off', true), set_config('enable_seqscan', 'off', true)
-"""
-"""Follows `BEGIN`. $1 is the lock timeout in milliseconds, and $2 whether a write is durable.
-
-All our statements have an index. But until a new bucket has been analyzed, the planner takes it
-for small, and would read and sort all of its keys for each page of a scan.
 """
 
 _LIVE = "(k.expires IS NULL OR k.expires > now())"
@@ -169,40 +151,13 @@ PUT_IF_VERSION = _IF_VERSION % (
     f"expires = CASE WHEN $6 THEN expires ELSE {_EXPIRES} END WHERE name = $1"
 )
 
-# The OIDs of the parameters' types, from `pg_type`.
-_BOOL, _BYTEA, _BIGINT, _TEXT = 16, 17, 20, 25
-_WRITE_TYPES = (_BYTEA, _BYTEA, _BYTEA, _BIGINT, _BIGINT, _BOOL, _BYTEA)
+_WRITE_TYPES = (BYTEA, BYTEA, BYTEA, BIGINT, BIGINT, BOOL, BYTEA)
 
 # The following are SQLSTATEs, or their first two characters, which name a class.
-_READ_ONLY = "25006"
 _NO_TABLE = "42P01"
 _NOT_ALLOWED = ("42501", "3F000")  # insufficient_privilege, invalid_schema_name
 _LOCKED = ("55P03", "40P01")  # lock_not_available, deadlock_detected
 _BAD_ROW = ("22", "23", "54")  # data_exception, integrity_constraint_violation, a program limit
-
-
-class _Statement(NamedTuple):
-    text: str
-    types: Sequence[int] = ()
-    parameters: Sequence[bytes | None] = ()
-    """In PostgreSQL's binary format."""
-
-
-class _TransactionError(Exception):
-    """A transaction wasn't confirmed.
-
-    Attributes:
-        code: The server's SQLSTATE, if there is one.
-        index: The position of the statement that failed, if it was one of the caller's.
-    """
-
-    def __init__(
-        self, cause: object, code: str = "", index: int | None = None, *, is_uncertain: bool = False
-    ) -> None:
-        super().__init__(" ".join(str(cause).split()))  # libpq's messages have several lines.
-        self.code = code
-        self.index = index
-        self.is_uncertain = is_uncertain
 
 
 class PostgreSQLBackend(OrderedBackend):
@@ -225,7 +180,7 @@ class PostgreSQLBackend(OrderedBackend):
         self._is_declared_durable = options.pop("durable", "false") == "true"
         self._timeout = timeout
         self._lock_timeout = min(LOCK_TIMEOUT, timeout / 4)
-        self._pool = _PostgreSQLPool(options, timeout)
+        self._pool = PostgreSQLPool(options, timeout)
         self.volatility: str | None = None
 
     # Keys.
@@ -242,8 +197,8 @@ class PostgreSQLBackend(OrderedBackend):
             return {}
         array = ",".join([rf"\\x{(self._prefix + name).hex()}" for name in names.values()])
         try:
-            rows = self._query(_Statement(READ, [_TEXT], [f"{{{array}}}".encode()]))
-        except _TransactionError as error:
+            rows = self._query(PipelineStatement(READ, [TEXT], [f"{{{array}}}".encode()]))
+        except PipelineError as error:
             return {index: _translate(error, is_write=False) for index in names}
 
         entries = {}
@@ -262,8 +217,8 @@ class PostgreSQLBackend(OrderedBackend):
         while pending:
             statements = [self._statement_of(writes[index]) for index in pending]
             try:
-                replies = self._transaction(statements, lock_timeout, is_durable=is_durable)
-            except _TransactionError as error:
+                replies = self._pool.transaction(statements, lock_timeout, is_durable=is_durable)
+            except PipelineError as error:
                 # If one key is to blame, only its writes fail. The others have been rolled back,
                 # so sending them again can't apply them twice.
                 failed = pending
@@ -284,7 +239,7 @@ class PostgreSQLBackend(OrderedBackend):
                 break
         return results
 
-    def _statement_of(self, write: BackendWrite) -> _Statement:
+    def _statement_of(self, write: BackendWrite) -> PipelineStatement:
         counter = write.amount
         if write.amount is not None:
             text = INCREMENT
@@ -300,27 +255,29 @@ class PostgreSQLBackend(OrderedBackend):
             self._prefix + write.name,
             write.version,
             write.value,
-            None if counter is None else _bigint(counter),
-            _bigint(write.ttl_ms) if write.ttl_ms else None,
+            None if counter is None else pack_bigint(counter),
+            pack_bigint(write.ttl_ms) if write.ttl_ms else None,
             bytes([write.ttl_ms is None or write.keeps_expiry]),
             write.condition,
         )
-        return _Statement(text, _WRITE_TYPES, parameters)
+        return PipelineStatement(text, _WRITE_TYPES, parameters)
 
     def list_names(self, prefix: bytes, after: bytes, limit: int) -> list[bytes]:
         start = self._prefix + max(prefix, after + b"\0")
-        parameters = start, _end_of(self._prefix + prefix), _bigint(limit)
-        return self._list(_Statement(SCAN, (_BYTEA, _BYTEA, _BIGINT), parameters))
+        parameters = start, _end_of(self._prefix + prefix), pack_bigint(limit)
+        return self._list(PipelineStatement(SCAN, (BYTEA, BYTEA, BIGINT), parameters))
 
     def list_buckets(self, limit: int) -> list[bytes]:
         prefix = self._prefix
-        parameters = prefix, _end_of(prefix), _bigint(len(prefix)), _bigint(limit)
-        return self._list(_Statement(LIST_BUCKETS, (_BYTEA, _BYTEA, _BIGINT, _BIGINT), parameters))
+        parameters = prefix, _end_of(prefix), pack_bigint(len(prefix)), pack_bigint(limit)
+        return self._list(
+            PipelineStatement(LIST_BUCKETS, (BYTEA, BYTEA, BIGINT, BIGINT), parameters)
+        )
 
-    def _list(self, statement: _Statement) -> list[bytes]:
+    def _list(self, statement: PipelineStatement) -> list[bytes]:
         try:
             return [name.removeprefix(self._prefix) for (name,) in self._query(statement)]
-        except _TransactionError as error:
+        except PipelineError as error:
             raise _translate(error, is_write=False) from None
 
     # Health.
@@ -333,7 +290,7 @@ class PostgreSQLBackend(OrderedBackend):
             self._inspect(is_first)
             if not is_first:  # A backlog must not delay the node's start.
                 self._purge()
-        except _TransactionError as error:
+        except PipelineError as error:
             if not error.code and is_rejected_login(error):
                 remedy = "check the URL's user name, password, database and options"
                 raise SettingsError([f"cannot log in ({error}); {remedy}"]) from None
@@ -343,7 +300,7 @@ class PostgreSQLBackend(OrderedBackend):
                 self._pool.close_idle()
 
     def _inspect(self, is_first: bool) -> None:
-        ((user, fsync, persistence, has_privileges),) = self._query(_Statement(INSPECT))
+        ((user, fsync, persistence, has_privileges),) = self._query(PipelineStatement(INSPECT))
         grant = f"{GRANT} {user.decode()};"
         if persistence is None:
             # If we replaced a table that has vanished, durable buckets would silently be empty.
@@ -367,11 +324,13 @@ class PostgreSQLBackend(OrderedBackend):
 
     def _create_table(self, grant: str) -> None:
         try:
-            self._transaction([*map(_Statement, CREATE_TABLE)], self._timeout, is_durable=True)
-        except _TransactionError as error:
+            self._pool.transaction(
+                [*map(PipelineStatement, CREATE_TABLE)], self._timeout, is_durable=True
+            )
+        except PipelineError as error:
             # Of several processes that start together, all but one fail, with various errors. That
             # is so even with IF NOT EXISTS.
-            ((_, _, persistence, _),) = self._query(_Statement(INSPECT))
+            ((_, _, persistence, _),) = self._query(PipelineStatement(INSPECT))
             if persistence is not None:
                 return
             if error.code not in _NOT_ALLOWED:
@@ -383,10 +342,10 @@ class PostgreSQLBackend(OrderedBackend):
             raise SettingsError([problem]) from None
 
     def _purge(self) -> None:
-        statement = _Statement(PURGE, [_BIGINT], [_bigint(PURGE_ROWS)])
+        statement = PipelineStatement(PURGE, [BIGINT], [pack_bigint(PURGE_ROWS)])
         deadline = time.monotonic() + PURGE_DURATION
         while time.monotonic() < deadline:
-            (reply,) = self._transaction([statement], self._lock_timeout)
+            (reply,) = self._pool.transaction([statement], self._lock_timeout)
             if reply.command_tuples != PURGE_ROWS:
                 break
 
@@ -395,194 +354,10 @@ class PostgreSQLBackend(OrderedBackend):
 
     # Transactions.
 
-    def _query(self, statement: _Statement) -> list[list[Any]]:
-        (reply,) = self._transaction([statement], self._timeout / 2)
+    def _query(self, statement: PipelineStatement) -> list[list[Any]]:
+        (reply,) = self._pool.transaction([statement], self._timeout / 2)
         columns = range(reply.nfields)
         return [[reply.get_value(row, each) for each in columns] for row in range(reply.ntuples)]
-
-    def _transaction(
-        self, statements: list[_Statement], lock_timeout: float, *, is_durable: bool = False
-    ) -> list[PGresult]:
-        """Run and commit statements on the primary, in one round trip, and return their replies."""
-        parameters = _bigint(max(1, round(lock_timeout * 1000))), bytes([is_durable])
-        opening = [_Statement(BEGIN), _Statement(CONFIGURE, (_BIGINT, _BOOL), parameters)]
-        pipeline = [*opening, *statements, _Statement("COMMIT")]
-
-        connection = self._pool.acquire()
-        try:
-            replies = connection.exchange(pipeline)
-        except (psycopg.Error, OSError) as error:
-            self._pool.abandon(connection)
-            raise _TransactionError(error, is_uncertain=True) from None
-
-        statuses = [reply.status for reply in replies]
-        if ExecStatus.FATAL_ERROR not in statuses:
-            # A demoted primary would go on serving reads, with stale values.
-            if replies[1].get_value(0, 0) == b"on":
-                self._pool.abandon(connection)
-                raise _TransactionError("the server is read-only", _READ_ONLY)
-            self._pool.release(connection)
-            return replies[len(opening) : -1]
-
-        position = statuses.index(ExecStatus.FATAL_ERROR)
-        failure = replies[position]
-        code = (failure.error_field(DiagnosticField.SQLSTATE) or b"").decode()
-        message = failure.error_field(DiagnosticField.MESSAGE_PRIMARY) or failure.error_message
-        # The server skips everything after an error, including COMMIT. But an error without a code
-        # is libpq's, and one of class 08 may be a pooler's, and neither knows what the server did.
-        is_uncertain = position == len(pipeline) - 1 or code[:2] in ("", "08")
-        if is_uncertain or code == _READ_ONLY or not connection.roll_back():
-            self._pool.abandon(connection)
-        else:
-            self._pool.release(connection)
-        index = None if is_uncertain or position < len(opening) else position - len(opening)
-        text = message.decode(errors="replace")
-        raise _TransactionError(text, code, index, is_uncertain=is_uncertain)
-
-
-class _PostgreSQLConnection:
-    """A connection in pipeline mode, which gives up after `timeout` seconds of silence."""
-
-    def __init__(self, options: dict[str, Any], timeout: float) -> None:
-        self._connection = psycopg.Connection.connect(**options)
-        self._libpq = self._connection.pgconn
-        self._libpq.enter_pipeline_mode()
-        self._timeout = timeout
-        self._opened_at = time.monotonic()
-
-        # A pooler accepts connections even while its server is down. If writes were the first to
-        # find out, all of them would be uncertain for as long as the outage lasts.
-        try:
-            reply, *_ = self.exchange([_Statement("SELECT")])
-            if reply.status == ExecStatus.FATAL_ERROR:
-                raise ConnectionError(reply.error_message.decode(errors="replace"))
-        except BaseException:
-            self.close()
-            raise
-
-    @property
-    def age(self) -> float:
-        return time.monotonic() - self._opened_at
-
-    def was_closed_by_server(self) -> bool:
-        """Return whether an idle connection is dead, so that a write on it would be uncertain."""
-        # A server only writes to an idle connection in order to close it.
-        return self._is_ready(select.POLLIN, 0.0)
-
-    def exchange(self, statements: list[_Statement]) -> list[PGresult]:
-        """Send a pipeline, and return a reply for each statement, at least up to an error."""
-        replies: list[PGresult] = []
-        try:
-            self._send(statements)
-            for reply in self._replies():
-                replies.append(reply)  # noqa: PERF402 - an exception must not discard the replies
-        except (psycopg.Error, OSError):
-            # A server that ends the session first says at which statement it has stopped.
-            if all(reply.status != ExecStatus.FATAL_ERROR for reply in replies):
-                raise
-        return replies
-
-    def _send(self, statements: list[_Statement]) -> None:
-        libpq = self._libpq
-        for text, types, parameters in statements:
-            binary = [1] * len(types)
-            libpq.send_query_params(text.encode(), parameters, types, binary, result_format=1)
-        libpq.pipeline_sync()
-        # Read while we write, because a server whose replies aren't read stops reading too.
-        while libpq.flush():
-            self._receive(select.POLLIN | select.POLLOUT)
-
-    def _replies(self) -> Iterator[PGresult]:
-        libpq = self._libpq
-        while True:
-            while libpq.is_busy():
-                self._receive(select.POLLIN)
-            reply = libpq.get_result()
-            if reply is None:  # This follows each statement's reply.
-                if libpq.status == ConnStatus.BAD:
-                    raise ConnectionError("the server closed the connection")
-            elif reply.status == ExecStatus.PIPELINE_SYNC:
-                return
-            else:
-                yield reply
-
-    def _receive(self, events: int) -> None:
-        if not self._is_ready(events, self._timeout):
-            # The server doesn't notice a closed connection while a commit waits for a synchronous
-            # standby, so sessions would pile up. Before libpq 17, cancelling could hang as well.
-            if psycopg.capabilities.has_cancel_safe():
-                with suppress(psycopg.Error):
-                    self._connection.cancel_safe(timeout=self._timeout / 4)
-            raise TimeoutError(f"no response within {self._timeout:g} s")
-        self._libpq.consume_input()
-
-    def _is_ready(self, events: int, timeout: float) -> bool:
-        poll = select.poll()
-        poll.register(self._libpq.socket, events)
-        return bool(poll.poll(timeout * 1000))
-
-    def roll_back(self) -> bool:
-        """End a failed transaction, and return whether the connection can be used again."""
-        try:
-            return self.exchange([_Statement("ROLLBACK")])[0].status == ExecStatus.COMMAND_OK
-        except (psycopg.Error, OSError):
-            return False
-
-    def close(self) -> None:
-        self._connection.close()
-
-
-class _PostgreSQLPool:
-    """Opens connections on demand. Its size is bounded by the number of threads that use it."""
-
-    def __init__(self, options: dict[str, str], timeout: float) -> None:
-        self._options = {
-            "application_name": "microos",
-            # If the URL has several hosts, this makes libpq search them for the primary.
-            "target_session_attrs": "read-write",
-            "connect_timeout": str(max(2, int(timeout / 2))),  # For each host.
-            **options,
-        }
-        self._timeout = timeout
-        self._lock = Lock()
-        self._idle: list[_PostgreSQLConnection] = []
-        self._is_closed = False
-
-    def acquire(self) -> _PostgreSQLConnection:
-        while True:
-            with self._lock:
-                if not self._idle:
-                    break
-                connection = self._idle.pop()
-            if connection.age < CONNECTION_MAX_AGE and not connection.was_closed_by_server():
-                return connection
-            connection.close()
-        try:
-            return _PostgreSQLConnection(self._options, self._timeout)
-        except (psycopg.Error, OSError) as error:
-            raise _TransactionError(error) from None
-
-    def release(self, connection: _PostgreSQLConnection) -> None:
-        with self._lock:
-            self._idle.append(connection)
-        if self._is_closed:
-            self.close_idle()
-
-    def abandon(self, connection: _PostgreSQLConnection) -> None:
-        """Close a connection whose server has failed, and the others that lead there."""
-        connection.close()
-        self.close_idle()
-
-    def close_idle(self, older_than: float = 0.0) -> None:
-        with self._lock:
-            for connection in [each for each in self._idle if each.age >= older_than]:
-                self._idle.remove(connection)
-                connection.close()
-
-    def close(self) -> None:
-        """Close the idle connections now, and the others when they are released."""
-        self._is_closed = True
-        self.close_idle()
 
 
 def _result_of(write: BackendWrite, reply: PGresult) -> BackendResult:
@@ -596,7 +371,7 @@ def _result_of(write: BackendWrite, reply: PGresult) -> BackendResult:
     return write.version
 
 
-def _translate(error: _TransactionError, *, is_write: bool) -> MicroosError:
+def _translate(error: PipelineError, *, is_write: bool) -> MicroosError:
     if not error.code or error.is_uncertain:
         return connection_error("PostgreSQL", error, is_write and error.is_uncertain)
     if error.code.startswith(_NOT_ALLOWED + _BAD_ROW):
@@ -615,10 +390,6 @@ def _missing_table() -> str:
         "the table microos_keys is missing; restore it from a backup, or create an empty one by "
         f"restarting this process or running: {'; '.join(CREATE_TABLE)};"
     )
-
-
-def _bigint(number: int) -> bytes:
-    return number.to_bytes(8, signed=True)
 
 
 def _encode_counter(bigint: bytes) -> bytes:

@@ -107,7 +107,7 @@ file, because the project and data directories might not be world-readable.
 """
 
 
-def postgresql(folder: Path, port: int) -> Server:
+def postgresql(folder: Path, port: int, *initdb_options: str) -> Server:
     from psycopg import connect
 
     postgres = program("postgres")
@@ -115,13 +115,37 @@ def postgresql(folder: Path, port: int) -> Server:
     (folder / "password").write_text(PASSWORD)
     command = [*prefix, postgres.with_name("initdb"), folder / "data", "--no-sync"]
     command += [f"--username={USER}", f"--pwfile={folder}/password", "--auth=scram-sha-256"]
-    command += ["--encoding=UTF8", "--locale=C"]
+    command += ["--encoding=UTF8", "--locale=C", *initdb_options]
     subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
 
     url = f"postgresql://{USER}:{PASSWORD}@127.0.0.1:{port}/postgres"
     command = [*prefix, postgres, "-D", folder / "data", "-h", "127.0.0.1", "-p", str(port)]
     command += ["-F", "-k", ""]  # Disable fsync and Unix sockets.
     return Server(url, command, lambda: connect(url).close(), folder, signal.SIGINT)
+
+
+UNUSUAL_POSTGRESQL_SETTINGS = {
+    "timezone": "Australia/Lord_Howe",  # Its daylight saving time is half an hour.
+    "default_transaction_isolation": "serializable",
+    "synchronous_commit": "off",
+    "client_min_messages": "error",
+    "datestyle": "SQL, DMY",
+    "intervalstyle": "sql_standard",
+    "extra_float_digits": "-3",
+    "bytea_output": "escape",
+    "standard_conforming_strings": "off",
+    "array_nulls": "off",
+    "transform_null_equals": "on",
+    "quote_all_identifiers": "on",
+    "search_path": "absent, public",
+}
+
+
+def unusual_postgresql(folder: Path, port: int) -> Server:
+    """Return a server whose settings must change no result. In Danish, "aa" sorts after "z"."""
+    server = postgresql(folder, port, "--locale-provider=icu", "--icu-locale=da-DK")
+    server.command += [f"--{name}={value}" for name, value in UNUSUAL_POSTGRESQL_SETTINGS.items()]
+    return server
 
 
 @contextmanager
@@ -323,5 +347,5 @@ def _search_engine(scheme: str, command: list[str | Path], folder: Path, port: i
 
 DATABASES = {
     function.__name__: function
-    for function in (postgresql, mariadb, cassandra, opensearch, elasticsearch)
+    for function in (postgresql, unusual_postgresql, mariadb, cassandra, opensearch, elasticsearch)
 }
