@@ -143,6 +143,12 @@ class RowQuery(msgspec.Struct, frozen=True):
     """A keyset cursor: resume after the row with this `order` value and this ID."""
     limit: int = 0
     """The maximum number of rows to return. `count` ignores the limit, sort order and cursor."""
+    defaults: Mapping[str, FieldValue] = {}
+    """By field, the value that a null counts as, in the conditions and in the sort order.
+
+    Each of these values satisfies all conditions on its field. This is empty unless the backend has
+    `applies_defaults`.
+    """
 
 
 class DatabaseBackend(Protocol):
@@ -160,6 +166,10 @@ class DatabaseBackend(Protocol):
     rows in any order. Concurrent reads and writes are then combined into batches. A backend
     without transactions must then also define `write_each(writes)`, which applies each write
     independently and returns, for each, whether it was applied or else its exception.
+
+    Set `applies_defaults = True` if `search` and `count` honor `RowQuery.defaults`. Otherwise, a
+    search is rejected if its result depends on the default of a field that some record lacks.
+    Every method that is given a table that doesn't exist must raise, except for `prepare`.
 
     Example:
         >>> from microos.db import DatabaseBackend, StoredRow
@@ -269,7 +279,7 @@ class DatabaseBackend(Protocol):
 
         Args:
             table: The name of the table.
-            query: The query. Only its `now` and `conditions` fields are used.
+            query: The query. Only its `now`, `conditions` and `defaults` fields are used.
         """
 
     def purge(self, table: str, now: int) -> bool:
