@@ -16,6 +16,7 @@ PARTS = {
         *("unit", "api/behavior", "security"),
         *("system/test_database_servers.py", "system/test_outages.py"),
         "system/test_starting_in_an_outage.py",
+        "system/test_engine_data_of_previous_release.py",
     ),
     "hosting": (
         *("unit/hosting", "unit/admin", "unit/node", "unit/cli", "unit/http"),
