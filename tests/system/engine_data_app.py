@@ -18,14 +18,13 @@ step, kind, url = sys.argv[1:]
 PATIENCE = 60.0
 
 shop = microos.Service("shop")
-handled: list[str] = []
+handled: asyncio.Queue[str] = asyncio.Queue()
 
 
-async def wait_for(*expected: str) -> None:
+async def expect(*expected: str) -> None:
     async with asyncio.timeout(PATIENCE):
-        while len(handled) < len(expected):
-            await asyncio.sleep(0.05)
-    assert sorted(handled) == sorted(expected), handled
+        found = [await handled.get() for _ in expected]
+    assert sorted(found) == sorted(expected), found
 
 
 class Buckets:
@@ -75,7 +74,7 @@ class Tables:
 
 @shop.task
 async def remind(user: str) -> None:
-    handled.append(user)
+    handled.put_nowait(user)
 
 
 class Outbox:
@@ -99,8 +98,8 @@ class Outbox:
         async with self.node.events.topic("order.placed", str).subscribe() as events:
             await self.node.db.outbox(self.engine, self.table)
             async with asyncio.timeout(PATIENCE):
-                handled.append((await anext(events)).value)
-        await wait_for("ann", "bob")
+                handled.put_nowait((await anext(events)).value)
+        await expect("ann", "bob")
 
 
 class Events:
@@ -113,19 +112,19 @@ class Events:
     async def write(self) -> None:
         await self.topic.publish("first", key="ann")
         await self.topic.publish("poison", key="ann")
-        await wait_for("first")
+        await expect("first")
         async with asyncio.timeout(PATIENCE):
-            while not await self.events.dead_letters("mail"):
+            while not await self.events.dead_letters("mail"):  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
 
     async def write_without_consumers(self) -> None:
         await self.topic.publish("waiting", key="ann")
 
     async def check(self) -> None:
-        await wait_for("waiting")
+        await expect("waiting")
         (letter,) = await self.events.dead_letters("mail")
         await self.events.retry_one("mail", letter.id)
-        await wait_for("waiting", "poison")
+        await expect("poison")
 
 
 if kind == "events":
@@ -134,7 +133,7 @@ if kind == "events":
     async def confirm(order: str) -> None:
         if order == "poison" and step == "write":
             raise ValueError("the old release can't handle this")
-        handled.append(order)
+        handled.put_nowait(order)
 
 
 async def run(part: type, method: str, *services: microos.Service, **settings: object) -> None:

@@ -6,8 +6,6 @@ raised `UnavailableError` must not have been applied, and the node must recover 
 
 from __future__ import annotations
 
-import os
-import signal
 import socket
 import sqlite3
 import subprocess
@@ -34,7 +32,7 @@ from microos.router import Policy
 from tests.support import processes
 from tests.support.app import PATIENCE, SETTINGS
 from tests.support.servers.caches import connect, running_cache
-from tests.support.servers.databases import PASSWORD, USER, Server, running, running_pgbouncer
+from tests.support.servers.databases import PASSWORD, USER, Server, hung, running, running_pgbouncer
 from tests.support.servers.tcp_proxy import TcpProxy
 from tests.support.servers.unauthorized import unauthorized_server
 
@@ -202,20 +200,6 @@ def killed(server: Server) -> Iterator[None]:
         yield
     finally:
         server.start()
-
-
-@contextmanager
-def hung(server: Server) -> Iterator[None]:
-    pid = server.process.pid
-    processes.suspend(pid)
-    children = [*map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
-    try:
-        for child in children:
-            processes.suspend(child)
-        yield
-    finally:
-        for each in (*children, pid):
-            os.kill(each, signal.SIGCONT)
 
 
 @contextmanager

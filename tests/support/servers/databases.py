@@ -87,6 +87,21 @@ class Server:
 
 
 @contextmanager
+def hung(server: Server) -> Iterator[None]:
+    """Suspend a server and its child processes, which keep their connections."""
+    pid = server.process.pid
+    suspend(pid)
+    children = [*map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
+    try:
+        for child in children:
+            suspend(child)
+        yield
+    finally:
+        for each in (*children, pid):
+            os.kill(each, signal.SIGCONT)
+
+
+@contextmanager
 def running(name: str, *options: str) -> Iterator[Server]:
     """Run a new server of one of the kinds in `DATABASES`, with more command-line options."""
     with TemporaryDirectory(prefix=f"microos-{name}-") as folder:

@@ -12,21 +12,40 @@ import signal
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from pathlib import Path
+from typing import LiteralString
+from urllib.parse import urlsplit
+
+import psycopg
 
 from tests.support.pairs.books import VISITOR_PATIENCE, Loss, now
 from tests.support.pairs.records import prepare_for_restore
 from tests.support.servers.caches import running_cache, running_redis_cluster
-from tests.support.servers.databases import Server, running
+from tests.support.servers.databases import (
+    Server,
+    hung,
+    running,
+    running_pgbouncer,
+    running_standby,
+)
 from tests.support.servers.kafka import running_kafka
+from tests.support.servers.tcp_proxy import TcpProxy
 from tests.system.pairs.sites import Site
 
 RECOVERY = 8.0
 """Seconds after an event within which visitors have to be served again."""
 
+BUCKET_ENDPOINTS = ("cart.add", "cart.note")
+
 EXCLUDED_PAIRS = {
-    ("embedded", "outage"): "there is no engine to fail",
+    **{("embedded", name): "there is no engine" for name in ("outage", "freeze", "move")},
+    ("kafka", "move"): "only buckets can be moved",
+    **{
+        (name, "failover"): "only a synchronous standby promises to lose nothing"
+        for name in ("embedded", "redis", "valkey", "redis_cluster", "memcached", "kafka")
+    },
 }
 """The pairs that are never run, with the reason."""
 
@@ -40,10 +59,50 @@ class Engine:
     """Those that need it while a visitor waits, which a cached function doesn't."""
     is_durable: bool = True
     stores_events: bool = False
+    fail_over: Callable[[], Server] | None = None
+    """Crashes the primary and promotes its standby, which it returns. This blocks."""
+    machines: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by an event that stops the servers, so that another doesn't start them meanwhile."""
+    data: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held during a move, a backup or a restore, which the operator does one at a time."""
 
 
 def _all_buckets_on(*servers: Server) -> Engine:
-    return Engine({"MICROOS_KV__BACKEND": servers[0].url}, servers, ("cart.add", "cart.note"))
+    return Engine({"MICROOS_KV__BACKEND": servers[0].url}, servers, BUCKET_ENDPOINTS)
+
+
+def _postgresql(stack: ExitStack, *, is_pooled: bool = False) -> Engine:
+    """A primary with a synchronous standby.
+
+    Either the URL lists both hosts, or PgBouncer connects to an address that follows the primary.
+    """
+    primary = stack.enter_context(running("postgresql"))
+    standby = stack.enter_context(running_standby(primary))
+    _administer(
+        primary, "ALTER SYSTEM SET synchronous_standby_names = '*'", "SELECT pg_reload_conf()"
+    )
+    ports = [urlsplit(each.url).port or 0 for each in (primary, standby)]
+    url = primary.url.replace(f":{ports[0]}/", f":{ports[0]},127.0.0.1:{ports[1]}/")
+    address = TcpProxy(ports[0])
+    stack.callback(address.stop)
+    if is_pooled:
+        through_address = primary.url.replace(f":{ports[0]}/", f":{address.port}/")
+        # By default, it turns clients away for 15 s after it has failed to reach the server.
+        url = stack.enter_context(running_pgbouncer(through_address, "server_login_retry = 1")).url
+
+    def fail_over() -> Server:
+        primary.kill()
+        _administer(standby, "SELECT pg_promote()")
+        address.server = ports[1]
+        return standby
+
+    return Engine({"MICROOS_KV__BACKEND": url}, [primary], BUCKET_ENDPOINTS, fail_over=fail_over)
+
+
+def _administer(server: Server, *statements: LiteralString) -> None:
+    with psycopg.connect(server.url, autocommit=True) as connection:
+        for statement in statements:
+            connection.execute(statement)
 
 
 def _memcached(stack: ExitStack) -> Engine:
@@ -65,7 +124,8 @@ ENGINES: dict[str, Callable[[ExitStack], Engine]] = {
     "valkey": lambda stack: _all_buckets_on(stack.enter_context(running_cache("valkey"))),
     "redis_cluster": lambda stack: _all_buckets_on(*stack.enter_context(running_redis_cluster())),
     "memcached": _memcached,
-    "postgresql_buckets": lambda stack: _all_buckets_on(stack.enter_context(running("postgresql"))),
+    "postgresql_buckets": _postgresql,
+    "pgbouncer": partial(_postgresql, is_pooled=True),
     "kafka": _kafka,
 }
 """Each starts an engine, which stops when the stack is closed."""
@@ -105,16 +165,54 @@ async def reload(site: Site, engine: Engine) -> None:
 @event
 async def outage(site: Site, engine: Engine) -> None:
     """The engine crashes, and comes back with what it has on disk."""
-    failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
-    for server in engine.servers:
-        server.stop()
-    if not engine.is_durable:
-        site.books.declare(Loss.CACHED_KEYS, -inf, now())
-    await asyncio.sleep(12.0)
-    await site.operate(site.books.read_doctor)
-    async with site.reloading:  # However slowly new workers start, they meet the outage.
-        await asyncio.gather(*[asyncio.to_thread(server.start) for server in engine.servers])
-    failing.until = now() + RECOVERY
+    async with engine.machines:
+        failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
+        for server in engine.servers:
+            server.stop()
+        if not engine.is_durable:
+            site.books.declare(Loss.CACHED_KEYS, -inf, now())
+        await asyncio.sleep(12.0)
+        await site.operate(site.books.read_doctor)
+        async with site.reloading:  # However slowly new workers start, they meet the outage.
+            await asyncio.gather(*[asyncio.to_thread(server.start) for server in engine.servers])
+        failing.until = now() + RECOVERY
+
+
+@event
+async def freeze(site: Site, engine: Engine) -> None:
+    """The engine keeps its connections but answers nothing, for longer than any timeout."""
+    async with engine.machines:
+        failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
+        with ExitStack() as frozen:
+            for server in engine.servers:
+                frozen.enter_context(hung(server))
+            await asyncio.sleep(12.0)
+        failing.until = now() + RECOVERY
+
+
+@event
+async def failover(site: Site, engine: Engine) -> None:
+    """The standby takes over from a crashed primary, whose machine later boots again."""
+    assert engine.fail_over is not None
+    async with engine.machines:
+        failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
+        (former,) = engine.servers
+        engine.servers = [await asyncio.to_thread(engine.fail_over)]
+        failing.until = now() + RECOVERY
+        await asyncio.sleep(RECOVERY)
+        await asyncio.to_thread(former.start)
+
+
+@event
+async def move(site: Site, engine: Engine) -> None:
+    """Buckets are moved into the cluster and back, although visitors go on writing to them."""
+    buckets = {"notes": (), "carts": ("--durable",)} if engine.is_durable else {"notes": ()}
+    async with engine.data:
+        failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
+        for name, options in buckets.items():
+            await site.command("kv", "move", name, "cluster", *options)
+            await site.command("kv", "move", name, "engine")
+        failing.until = now() + RECOVERY
 
 
 @event
@@ -122,11 +220,13 @@ async def restore(site: Site, engine: Engine) -> None:
     """Something has damaged the data, so it is taken back to a backup."""
     outside = ["mails", "events"] if engine.stores_events else ["mails"]
     lost = await site.operate(lambda node: prepare_for_restore(site.books, node, outside))
-    await site.command("backup", "backup")
+    async with engine.data:
+        await site.command("backup", "backup")
     await asyncio.sleep(4.0)
     async with site.reloading:  # The operator sees a deployment through first.
         failing = site.books.declare(Loss.REQUESTS, now())
-    await site.command("restore", "backup", "--yes")
+    async with engine.data:
+        await site.command("restore", "backup", "--yes")
     await site.ready()
     lost.until, failing.until = now(), now() + RECOVERY
     await site.start_newsletter()  # The runbook says to look after the tasks that were running.
