@@ -6,12 +6,11 @@ import asyncio
 import shutil
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
+from functools import cache
 from itertools import combinations, cycle, product
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-
-from allpairspy import AllPairs
 
 from tests.support.pairs.balance import Problem
 from tests.support.pairs.books import ENDPOINTS, Loss, now
@@ -36,22 +35,24 @@ BUSY_MACHINE = ("doctor reports cpu_starved", "doctor reports slow_disk")
 """The symptoms that describe the machine that runs the test, rather than the site."""
 
 
+@cache
 def covering_array() -> list[list[str]]:
     """Return cases of up to three events, among which each pair of circumstances occurs."""
-
-    def makes_sense(row: Sequence[str]) -> bool:
-        # The library asks about each beginning of a row. An empty string is an event left out.
-        has_enough_events = len(EVENTS) - row.count("") >= 2 and len(EVENTS.keys() & row) <= 3
-        return has_enough_events and not any(set(pair) <= set(row) for pair in EXCLUDED_PAIRS)
-
-    parameters = [list(SERVERS), list(ENGINES), list(DATABASES), *[[name, ""] for name in EVENTS]]
-    cases = [[name for name in row if name] for row in AllPairs(parameters, makes_sense)]
-
-    # The library's search is greedy, and can give up on the last few pairs.
-    for one, other in combinations(parameters, 2):
-        for pair in product(filter(None, one), filter(None, other)):
-            if makes_sense(pair) and not any(set(pair) <= set(case) for case in cases):
-                cases.append(list(pair))
+    candidates = {
+        (*setups, *events): set(combinations((*setups, *events), 2))
+        for setups in product(SERVERS, ENGINES, DATABASES)
+        for count in (1, 2, 3)
+        for events in combinations(EVENTS, count)
+    }
+    possible = {
+        case: pairs for case, pairs in candidates.items() if pairs.isdisjoint(EXCLUDED_PAIRS)
+    }
+    uncovered = set().union(*possible.values())
+    cases = []
+    while uncovered:  # Take each time the shortest case with the most new pairs.
+        best = max(possible, key=lambda case: (len(possible[case] & uncovered), -len(case)))
+        cases.append(list(best))
+        uncovered -= possible[best]
     return cases
 
 

@@ -210,8 +210,8 @@ async def move(site: Site, engine: Engine) -> None:
     async with engine.data:
         failing = site.books.declare(Loss.REQUESTS, now(), endpoints=engine.endpoints)
         for name, options in buckets.items():
-            await site.command("kv", "move", name, "cluster", *options)
-            await site.command("kv", "move", name, "engine")
+            await site.command("kv", "move", name, "cluster", "--yes", *options)
+            await site.command("kv", "move", name, "engine", "--yes")
         failing.until = now() + RECOVERY
 
 
