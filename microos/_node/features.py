@@ -37,6 +37,7 @@ from microos.kv._buckets import Buckets
 from microos.kv._caching.loaders import LoaderWatch
 from microos.kv._caching.near_cache import NearCache
 from microos.kv._durable.store import DurableStore
+from microos.kv._engines.primaries import Primaries
 from microos.kv._kv import Kv
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.losses import DataLossReporter
@@ -203,7 +204,8 @@ def build_features(
         DeclaredInstance(kernel, registry, server).register(catalog)
 
     # Buckets, which live in the ring, in the Raft log or on an external engine.
-    buckets, kv = _build_store(kernel)
+    primaries = Primaries(kernel)
+    buckets, kv = _build_store(kernel, primaries)
 
     # Background tasks.
     task_store = TaskStore(kernel, front_ends, routing.import_rule)
@@ -345,7 +347,7 @@ def _config_scopes(kernel: Kernel, service_names: list[str]) -> list[str]:
     return [*service_names, name] if name else service_names
 
 
-def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
+def _build_store(kernel: Kernel, primaries: Primaries) -> tuple[Buckets, Kv]:
     """Create the three places where a bucket can live, and the interfaces to them."""
     settings = kernel.settings
     ring_store = StoreDriver(kernel, settings.kv, participates=settings.ring.participate)
@@ -353,7 +355,7 @@ def _build_store(kernel: Kernel) -> tuple[Buckets, Kv]:
     if settings.kv.backend or settings.kv.backends:
         from microos.kv._engines.bucket import BucketEngines
 
-        engines = BucketEngines(kernel, ring_store)
+        engines = BucketEngines(kernel, ring_store, primaries)
     durable_store = DurableStore(kernel, lambda name: buckets.is_external(name))
 
     losses = DataLossReporter(kernel, ring_store)

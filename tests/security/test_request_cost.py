@@ -33,6 +33,7 @@ from microos.event._log.commands import CopyEvents, CopyOffset, PublishEvents, S
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import EventRecord
 from microos.kv._durable import state_machine as kv
+from microos.kv._engines.primaries import TimelineStateMachine
 from microos.monitor import _inventory as inventory
 from microos.raft import sessions
 from microos.raft.composite import CompositeStateMachine
@@ -92,6 +93,7 @@ class Log:
             *(GroupStateMachine(), kv.DurableStateMachine(), kv.DurableNames()),
             *(OwnershipStateMachine(), inventory.InventoryStateMachine(), TaskAuditStateMachine()),
             registrations.RegistryStateMachine(),
+            TimelineStateMachine(),
         ]
         self._owners = {kind: each for each in state_machines for kind in commands_of(each)}
         self.state = CompositeStateMachine(1, state_machines)
@@ -369,7 +371,7 @@ EXEMPT = {
     "it only touches tables whose size has a limit of its own": """
         AddPeering AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode
         ForgetProvided RecordProvided RecordRejection RefreshLogin Register RemovePeering
-        ListDeadLetters ResolveDeadLetters ResolveFailing RevokeAccess
+        ListDeadLetters ResolveDeadLetters ResolveFailing RevokeAccess ForgetTimelines RecordTimeline
     """,
     "only a restore submits it, which replaces the whole state and has a size limit of its own": """
         BeginUpload DropUpload PauseWrites RestoreBackup UploadPiece

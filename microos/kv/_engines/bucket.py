@@ -46,6 +46,7 @@ from microos.kv._engines.client import (
     EngineWrite,
 )
 from microos.kv._engines.markers import BucketMarkers
+from microos.kv._engines.primaries import Primaries
 from microos.kv._memory.driver import StoreDriver, create_write_queue
 from microos.ring.entry import (
     NO_VERSION,
@@ -74,8 +75,9 @@ class BucketEngines:
         SettingsError: If a backend is invalid.
     """
 
-    def __init__(self, kernel: Kernel, driver: StoreDriver) -> None:
+    def __init__(self, kernel: Kernel, driver: StoreDriver, primaries: Primaries) -> None:
         self.kernel = kernel
+        self._primaries = primaries
         self.driver = driver
         self._has_reported_near_cache = False
         self._clients_by_url: dict[str, EngineClient] = {}

@@ -22,6 +22,7 @@ from microos.event._log import commands as events
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import EventRecord
 from microos.kv._durable import state_machine as durable
+from microos.kv._engines.primaries import TimelineStateMachine
 from microos.kv._memory import losses
 from microos.monitor import _inventory as inventory
 from microos.raft.composite import CompositeStateMachine
@@ -70,6 +71,7 @@ def new_state_machines() -> CompositeStateMachine:
             AuthStateMachine(),
             durable.DurableStateMachine(),
             durable.DurableNames(),
+            TimelineStateMachine(),
             losses.DataLossStateMachine(),
             inventory.InventoryStateMachine(),
             tasks.TaskStateMachine(),

@@ -26,6 +26,7 @@ from microos.errors import StorageError
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.state_machine import EventStateMachine
 from microos.kv._durable.state_machine import DurableNames, DurableStateMachine
+from microos.kv._engines.primaries import TimelineStateMachine
 from microos.kv._memory.losses import DataLossStateMachine
 from microos.monitor._inventory import InventoryStateMachine
 from microos.raft.composite import CompositeStateMachine
@@ -94,6 +95,7 @@ class NodesChecker(LogChecker):
             AuthStateMachine(),
             DurableStateMachine(),
             DurableNames(),
+            TimelineStateMachine(),
             DataLossStateMachine(),
             InventoryStateMachine(),
             RegistryStateMachine(),
