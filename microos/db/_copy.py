@@ -1,20 +1,30 @@
-"""Copies the records of one database to another, for moving to a different backend."""
+"""Copies the records of one database to another, for moving to a different backend.
+
+The target's catalog marks the copy as unfinished before the first record arrives, and until the
+copy has been verified. No node uses a database with that mark, so all records in it are ours, and
+another attempt may discard them.
+"""
 
 from __future__ import annotations
 
+import json
 import os
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
+from dataclasses import dataclass
+from hashlib import sha256
 from typing import Any
 
-from microos._base import limits
 from microos.db._backend import (
     DatabaseBackend,
     FieldKinds,
     RowQuery,
     RowWrite,
+    StoredRow,
     open_backend,
     url_text,
 )
+from microos.db._catalog import UNFINISHED_COPY, Catalog, pages
 from microos.db._fields import IndexedFields
 from microos.db._outbox import SCHEMA as OUTBOX
 from microos.errors import ConflictError, RejectedError
@@ -27,17 +37,19 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
     copy also takes over the database's ID, so the cluster accepts it under the same name.
 
     This function blocks, needs no node, and raises the drivers' exceptions if a database fails.
-    Stop every node that serves the source first, because later writes wouldn't be copied. If the
-    copy fails, drop the target's tables and start over.
+    Stop every node that serves the source first. If the copy fails or is interrupted, the target
+    can't be served until you have called this function again.
 
     Args:
         source: The URL of the database to read, as for `Databases.serve` but without placeholders.
         target: The URL of a database that microos has never used.
 
     Raises:
-        RejectedError: If the source has no tables, a record doesn't match its table's schema, or
-            there are unpublished events and the target doesn't support the outbox.
-        ConflictError: If microos has already used the target.
+        RejectedError: If the source has no tables, has lost one or is an unfinished copy, if a
+            record doesn't match its table's schema, or if there are unpublished events and the
+            target doesn't support the outbox.
+        ConflictError: If microos has already used the target, or the source changed during the
+            copy.
         ValueError: If a URL is invalid.
 
     Example:
@@ -53,41 +65,56 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         if hasattr(old, "needs_primary"):
             old.needs_primary = False
 
-        counts = {}
-        for name, kinds in _tables_to_copy(old, new).items():
+        tables = _tables_to_copy(old, new)
+        # `identify` returns the existing ID, and stores the proposed one only if there is none.
+        source_id = old.identify(os.urandom(16).hex())
+        if problem := Catalog("source", old, now=lambda: 0).incompleteness():
+            raise RejectedError(f"the source database can't be copied, because {problem}")
+        catalog = Catalog("target", new, now=lambda: 0)
+        mark = _begin(new, catalog, source_id)
+
+        copied = {}
+        for name, kinds in tables.items():
             new.prepare(name, kinds)
-            counts[name] = _copy_rows(old, new, name, IndexedFields(name, kinds))
+            catalog.register(name, filled=tuple(kinds))
+            copied[name] = _Checksum()
+            for rows in _all_rows(old, name):
+                _insert(new, IndexedFields(name, kinds), rows)
+                copied[name].add(rows)
+        _verify(old, new, tables, copied)
 
-        # Assign the ID last, so that the cluster rejects an incomplete copy.
-        _copy_id(old, new)
-        return counts
+        # Assign the ID last, so that the cluster doesn't take an incomplete copy for its database.
+        target_id = new.identify(source_id)
+        catalog.delete(mark)
+        if target_id != source_id:
+            raise ConflictError(
+                "the records were copied, but the target database already had an ID of its own; "
+                "run `microos db deregister NAME` before you serve it",
+                reason="exists",
+            )
+        return {name: checksum.count for name, checksum in copied.items()}
 
 
-def _copy_id(old: DatabaseBackend, new: DatabaseBackend) -> None:
-    """Give the target the source's ID. A source that has never been served gets a random one."""
-    # `identify` returns the existing ID, and stores the proposed one only if there is none.
-    source_id = old.identify(os.urandom(16).hex())
-    target_id = new.identify(source_id)
-    if target_id != source_id:
-        raise ConflictError(
-            "the records were copied, but the target database already had an ID of its own; "
-            "run `microos db deregister NAME` before you serve it",
-            reason="exists",
-        )
+@dataclass
+class _Checksum:
+    """Identifies a table's rows and their versions, in any order."""
+
+    count: int = 0
+    total: int = 0
+
+    def add(self, rows: Sequence[StoredRow]) -> None:
+        self.count += len(rows)
+        for row in rows:
+            self.total += int.from_bytes(sha256(f"{row.version} {row.id}".encode()).digest())
 
 
 def _tables_to_copy(old: DatabaseBackend, new: DatabaseBackend) -> dict[str, FieldKinds]:
     """Return the source's tables, after checking that the target can take all of their rows."""
+    catalog = Catalog("source", old, now=lambda: 0)
     # Connecting to a mistyped SQLite path would create an empty file there.
-    is_missing = getattr(old, "is_missing", False)
-    tables = {} if is_missing else dict(old.tables())
+    tables = {} if getattr(old, "is_missing", False) else dict(catalog.tables())
     if not tables:
         raise RejectedError("the source database has no microos tables; check its URL")
-    if existing := new.tables():
-        raise ConflictError(
-            f"the target database already has tables ({', '.join(existing)}); use an empty one",
-            reason="exists",
-        )
     if not new.has_transactions and OUTBOX.name in tables:
         if old.search(OUTBOX.name, RowQuery(now=0, limit=1)):
             raise RejectedError(
@@ -98,22 +125,80 @@ def _tables_to_copy(old: DatabaseBackend, new: DatabaseBackend) -> dict[str, Fie
     return tables
 
 
-def _copy_rows(
-    old: DatabaseBackend, new: DatabaseBackend, table: str, fields: IndexedFields
-) -> int:
-    """Copy a table page by page, including its expired rows, and return the number of rows."""
-    count = 0
-    cursor = None
-    while rows := old.search(table, RowQuery(now=0, after=cursor, limit=limits.DB_PAGE_MAX)):
-        inserts = [RowWrite(table, row, fields.values(row.data), version=0) for row in rows]
-        # A backend without transactions accepts only one write at a time.
-        batches = [inserts] if new.has_transactions else [[insert] for insert in inserts]
-        for batch in batches:
-            if not new.write(batch):
-                raise ConflictError(
-                    f"another process is writing to the target's table {table!r}; stop it",
-                    reason="exists",
-                )
-        count += len(rows)
-        cursor = (None, rows[-1].id)
-    return count
+def _begin(new: DatabaseBackend, catalog: Catalog, source_id: str) -> StoredRow:
+    """Mark the target as an unfinished copy, empty it if it was one, and return the mark."""
+    existing = catalog.tables()
+    data = json.dumps(source_id)
+    mark = catalog.read(UNFINISHED_COPY)
+    if existing and (mark is None or mark.data != data):
+        raise ConflictError(
+            f"the target database already has tables ({', '.join(existing)}); use an empty one",
+            reason="exists",
+        )
+    catalog.write(UNFINISHED_COPY, data, mark)
+
+    # The source may have changed since the last attempt, so start over.
+    for table in existing:
+        for rows in _all_rows(new, table):
+            if new.has_transactions:
+                new.remove(table, [row.id for row in rows])
+            else:
+                for row in rows:
+                    new.delete(table, row.id, row.version)
+
+    mark = catalog.read(UNFINISHED_COPY)
+    if mark is None or mark.data != data:
+        raise _target_in_use()
+    return mark
+
+
+def _all_rows(backend: DatabaseBackend, table: str) -> Iterator[Sequence[StoredRow]]:
+    """Yield a table's rows page by page, including those that have expired."""
+    return pages(backend, table, RowQuery(now=0))
+
+
+def _insert(new: DatabaseBackend, table: IndexedFields, rows: Sequence[StoredRow]) -> None:
+    inserts = [RowWrite(table.name, row, table.values(row.data), version=0) for row in rows]
+    # A backend without transactions accepts only one write at a time.
+    batches = [inserts] if new.has_transactions else [[insert] for insert in inserts]
+    for batch in batches:
+        if not new.write(batch):
+            raise _target_in_use()
+
+
+def _verify(
+    old: DatabaseBackend,
+    new: DatabaseBackend,
+    tables: Mapping[str, FieldKinds],
+    copied: Mapping[str, _Checksum],
+) -> None:
+    """Raise unless both databases have the rows that were copied.
+
+    Pages aren't read from one snapshot, so a writer's changes may be missing, or partly there.
+    Versions never repeat, so if a second pass agrees, nothing changed between the two.
+    """
+
+    def is_as_copied(backend: DatabaseBackend) -> bool:
+        found = {name: _Checksum() for name in tables}
+        for name, checksum in found.items():
+            for rows in _all_rows(backend, name):
+                checksum.add(rows)
+        return found == copied
+
+    if not is_as_copied(new):
+        raise _target_in_use()
+    # The source comes last, to leave the least time for a write that we don't notice.
+    if not is_as_copied(old) or _tables_to_copy(old, new) != tables:
+        raise ConflictError(
+            "the source database changed during the copy, so the target is incomplete and can't be "
+            "served; stop every node that serves the source, and run the copy again",
+            reason="version",
+        )
+
+
+def _target_in_use() -> ConflictError:
+    return ConflictError(
+        "another process is writing to the target database, so the copy is incomplete; stop it, "
+        "and run the copy again",
+        reason="exists",
+    )

@@ -1,4 +1,4 @@
-"""The backend-independent logic of a database: validation, conditional writes, TTLs and paging.
+"""The backend-independent logic of a database: validation, conditional writes and TTLs.
 
     write ─▶ read the row ─▶ does the condition hold? ─▶ write it if its version is still the same
                  ▲                                            │ no
@@ -12,37 +12,37 @@ All methods are blocking, and run in worker threads.
 
 from __future__ import annotations
 
-import threading
-from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from microos._base import limits
-from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.log_record import safe_str
 from microos.db import _outbox as outbox
 from microos.db._backend import (
     NEVER,
     DatabaseBackend,
-    FieldKind,
     FieldKinds,
     FieldValue,
     RowQuery,
     RowWrite,
     StoredRow,
 )
+from microos.db._catalog import Catalog
 from microos.db._errors import UncertainWriteError
-from microos.db._fields import IndexedFields
-from microos.db._messages import SearchRequest, SearchResponse, TableDefinition, WriteMode
+from microos.db._messages import (
+    FieldDefault,
+    SearchRequest,
+    SearchResponse,
+    TableDefinition,
+    WriteMode,
+)
+from microos.db._search import Search
 from microos.errors import (
     ConflictError,
-    LimitError,
     MicroosError,
     OverloadedError,
     RejectedError,
-    RemoteProtocolError,
     UnauthorizedError,
     UnavailableError,
     UncertainError,
@@ -102,14 +102,13 @@ class Database:
             backend.has_transactions or hasattr(backend, "write_each")
         )
         """Whether `read_batch` and `write_batch` are available."""
-        self._tables: dict[str, IndexedFields] = {}
-        self._preparing = threading.Lock()
+        self.catalog = Catalog(name, backend, self.now)
 
     # Reading.
 
     def read(self, schema: TableDefinition, id: str) -> StoredRow | None:
         """Return a record, or None if it doesn't exist or has expired."""
-        self._table(schema)
+        self.catalog.table(schema)
         return _unless_expired(self.backend.read(schema.name, id), self.now())
 
     def read_batch(
@@ -132,7 +131,7 @@ class Database:
         """Return the rows that exist by table name and ID, using one query per table."""
         ids_by_table: dict[str, list[str]] = {}
         for schema, id in keys:
-            self._table(schema)
+            self.catalog.table(schema)
             ids_by_table.setdefault(schema.name, []).append(id)
         rows = {}
         for table, ids in ids_by_table.items():
@@ -146,52 +145,24 @@ class Database:
         Raises:
             RejectedError: If a field isn't indexed, or a value has the wrong type for its field.
         """
-        fields = self._table(schema)
-        if not 0 < search.limit <= limits.DB_PAGE_MAX:
-            raise LimitError(
-                f"table {schema.name!r}: search limit must be between 1 and {limits.DB_PAGE_MAX}, "
-                f"got {search.limit}; use `after` to paginate"
-            )
-        order = search.order_by
-        if order:
-            fields.kind(order)  # This raises if the field isn't indexed.
-        conditions = fields.conditions(search.where)
-        if conditions is None:
-            return SearchResponse(rows=(), next="")  # The conditions can never match.
-
-        after = _decode_cursor(search.after, order) if search.after else None
-        # Ask for one extra row, which reveals whether there is another page.
-        query = RowQuery(
-            self.now(),
-            conditions,
-            order=order,
-            reverse=search.reverse,
-            after=after,
-            limit=search.limit + 1,
-        )
-        matches = self.backend.search(schema.name, query)
-        page = _within_page_size(matches[: search.limit])
-
-        # The page lacks that extra row, and any rows that would have made it too large.
-        has_next_page = len(matches) > len(page)
-        if not has_next_page:
-            return SearchResponse(page, next="")
-        last = page[-1]
-        sort_value = fields.values(last.data)[order] if order else None
-        return SearchResponse(page, next=_encode_cursor(order, sort_value, last.id))
+        return self._search(schema).page(search)
 
     def select(self, schema: TableDefinition, query: RowQuery) -> Sequence[StoredRow]:
         """Return the rows that match a query of our own, which needs no validation."""
-        self._table(schema)
+        self.catalog.table(schema)
         return self.backend.search(schema.name, query)
 
-    def count(self, schema: TableDefinition, where: dict[str, Any]) -> int:
+    def count(
+        self,
+        schema: TableDefinition,
+        where: Mapping[str, Any],
+        defaults: Mapping[str, FieldDefault] | None = None,
+    ) -> int:
         """Return the number of records that match the conditions."""
-        table = self._table(schema)
-        conditions = table.conditions(where)
-        if conditions is None:
-            return 0
-        return self.backend.count(schema.name, RowQuery(self.now(), conditions))
+        return self._search(schema).count(where, defaults or {})
+
+    def _search(self, schema: TableDefinition) -> Search:
+        return Search(self.backend, self.catalog, self.catalog.table(schema), self.now())
 
     # Writing.
 
@@ -339,9 +310,9 @@ class Database:
 
     def _prepare_write(self, request: WriteRequest) -> Mapping[str, FieldValue]:
         """Validate a write, create the tables that it needs, and return its indexed values."""
-        values = self._table(request.schema).values(request.data)
+        values = self.catalog.table(request.schema).values(request.data)
         if request.events:
-            self._table(outbox.SCHEMA)
+            self.catalog.table(outbox.SCHEMA)
             if not self.backend.has_transactions:
                 raise RejectedError(
                     f"database {self.name!r} does not support transactions, which are required to "
@@ -384,7 +355,7 @@ class Database:
         Raises:
             ConflictError: If the record's version doesn't match `version`.
         """
-        self._table(schema)
+        self.catalog.table(schema)
         for _ in range(ATTEMPTS):
             stored = self.backend.read(schema.name, id)
             if version is not None:
@@ -399,22 +370,9 @@ class Database:
     def purge(self) -> None:
         """Delete expired records from the tables in use, stopping after about a second."""
         end = self.now() + PURGE_BUDGET
-        self._invalidate_schemas()
-        for name in list(self._tables):
+        for name in self.catalog.refresh():
             while self.backend.purge(name, self.now()) and self.now() < end:
                 pass
-
-    def _invalidate_schemas(self) -> None:
-        """Invalidate the cached schemas that no longer match the database.
-
-        Other nodes may have added fields, and a database that was restored from a backup may be
-        missing some tables.
-        """
-        with self._preparing:
-            actual = self.backend.tables()
-            for name, cached in list(self._tables.items()):
-                if actual.get(name) != cached.kinds:
-                    del self._tables[name]
 
     def _require_state(
         self,
@@ -462,84 +420,13 @@ class Database:
         """Return the current Unix time in microseconds."""
         return int(self._wall() * 1e6)
 
-    # Tables and fields.
-
     def tables(self) -> Mapping[str, FieldKinds]:
         """Return all tables with their indexed fields."""
-        return self.backend.tables()
-
-    def has_table(self, name: str) -> bool:
-        """Return whether a table exists."""
-        return name in self._tables or name in self.backend.tables()
-
-    def _table(self, schema: TableDefinition) -> IndexedFields:
-        """Return a table's indexed fields, creating the table and any new fields on first use."""
-        table = self._tables.get(schema.name)
-        declared = schema.fields or {}
-        if table is not None and declared.items() <= table.kinds.items():
-            return table
-        with self._preparing:
-            table = self._prepare_table(schema)
-            self._tables[schema.name] = table
-        return table
-
-    def _prepare_table(self, schema: TableDefinition) -> IndexedFields:
-        """Create whatever the database lacks of a table, and return all of the table's fields."""
-        tables = self.backend.tables()
-        exists = schema.name in tables
-        stored = tables.get(schema.name, {})
-        if schema.fields is None:  # An untyped handle never changes the schema.
-            if not exists:
-                raise RejectedError(
-                    f"table {schema.name!r} does not exist in database {self.name!r}; `microos db "
-                    f"list {self.name}` lists the tables"
-                )
-            return IndexedFields(schema.name, stored)
-
-        # Fields are only ever added. Other versions of the application may use the rest.
-        added = _new_fields(schema.name, schema.fields, stored)
-        if not exists:
-            _check_case("table", [schema.name], tables)
-        _check_case(f"table {schema.name!r}: the field", added, stored)
-        if len(stored) + len(added) > limits.DB_FIELDS:
-            raise LimitError(
-                f"table {schema.name!r}: at most {limits.DB_FIELDS} fields can be indexed; move "
-                "some fields into a nested object"
-            )
-
-        if added or not exists:
-            self.backend.prepare(schema.name, added)
-        return IndexedFields(schema.name, {**stored, **added})
-
-
-def _new_fields(table: str, declared: FieldKinds, stored: FieldKinds) -> dict[str, FieldKind]:
-    """Return the declared fields that a table lacks, or raise if it has one of another kind."""
-    added: dict[str, FieldKind] = {}
-    for name, kind in declared.items():
-        if name not in stored:
-            added[name] = kind
-        elif stored[name] != kind:
-            raise RejectedError(
-                f"table {table!r}: the field {name!r} is stored as {stored[name]}, but "
-                f"the application declares it as {kind}; rename the field"
-            )
-    return added
+        return self.catalog.tables()
 
 
 def _unless_expired(row: StoredRow | None, now: int) -> StoredRow | None:
     return None if row is None or row.expires <= now else row
-
-
-def _within_page_size(rows: Sequence[StoredRow]) -> tuple[StoredRow, ...]:
-    """Return the rows up to and including the one that takes them over `DB_PAGE_BYTES`."""
-    page = []
-    size = 0
-    for row in rows:
-        page.append(row)
-        size += len(row.data.encode())
-        if size > limits.DB_PAGE_BYTES:
-            break
-    return tuple(page)
 
 
 def _outcome(read: Callable[[], StoredRow | None]) -> StoredRow | Exception | None:
@@ -547,42 +434,3 @@ def _outcome(read: Callable[[], StoredRow | None]) -> StoredRow | Exception | No
         return read()
     except Exception as error:
         return error
-
-
-def _check_case(what: str, new: Iterable[str], existing: Iterable[str]) -> None:
-    """Reject names that differ only in case, because some databases are case-insensitive."""
-    names = {name.lower(): name for name in existing}
-    for name in new:
-        other = names.setdefault(name.lower(), name)
-        if other != name:
-            raise RejectedError(
-                f"{what} {name!r} conflicts with {other!r}: names must differ by more than case"
-            )
-
-
-_cursor_decoder: Decoder[tuple[str, Any, str]] = Decoder(tuple[str, Any, str])
-
-
-def _encode_cursor(order: str, sort_value: FieldValue | None, id: str) -> str:
-    return urlsafe_b64encode(encode((order, sort_value, id))).decode()
-
-
-def _decode_cursor(cursor: str, order: str) -> tuple[FieldValue | None, str]:
-    """Return the sort value and the ID that a cursor encodes.
-
-    Raises:
-        RejectedError: If the cursor is malformed, or comes from a search with a different sort
-            order.
-    """
-    try:
-        cursor_order, value, id = _cursor_decoder(urlsafe_b64decode(cursor))
-    except (ValueError, RemoteProtocolError) as error:
-        raise RejectedError(
-            f"`after` must be the `next` cursor from a previous page, got {cursor!r}"
-        ) from error
-    if cursor_order != order:
-        raise RejectedError(
-            f"the `after` cursor was created with order_by={cursor_order!r}, but this search "
-            f"uses order_by={order!r}; use the same sort order for all pages"
-        )
-    return value, id

@@ -58,6 +58,7 @@ THREADS = 8
 
 IDEMPOTENT = ("read", "search", "count", "tables")
 
+_none: Decoder[None] = Decoder(None)
 _tables: Decoder[dict[str, dict[str, FieldKind]]] = Decoder(dict[str, dict[str, FieldKind]])
 
 
@@ -418,8 +419,8 @@ class Databases(Handle):
         """
         return await self._call(database, "tables", _tables, (), timeout)
 
-    async def deregister(self, name: str, *, timeout: float = 5.0) -> None:
-        """Release the name of a lost database, so that a replacement can be served under it.
+    async def deregister(self, name: str, *, table: str = "", timeout: float = 5.0) -> None:
+        """Release the name of a lost database or table, so that a replacement can take it.
 
         The cluster records which database each name refers to, and rejects any node that tries to
         serve a different database under that name. This method removes the association without
@@ -427,12 +428,20 @@ class Databases(Handle):
 
         Args:
             name: The name that was passed to `serve`.
+            table: The name of a table that has been dropped, to release instead of the database. It
+                is unavailable until then, and afterward starts out empty. The database must be
+                served.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:
-            RejectedError: If a healthy node still serves the database, or if the name is unknown.
+            RejectedError: If a healthy node still serves the database or the table still exists, or
+                if the name is unknown.
         """
         self._kernel.access.require_scope("db.deregister", "microos:db:write")
+        if table:
+            await self._call(name, "deregister", _none, (table,), timeout)
+            return
+
         instances = self._discovery.instances(f"db.{name}")
         nodes = [instance.name for instance in instances if instance.health != "critical"]
         if nodes:

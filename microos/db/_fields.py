@@ -38,6 +38,7 @@ class IndexedFields:
     """The indexed fields of one table."""
 
     def __init__(self, table: str, kinds: FieldKinds) -> None:
+        self.name = table
         self.kinds = kinds
         self._where = f"table {table!r}"
         # Use generated attribute names, so that any field name is valid.
@@ -93,6 +94,21 @@ class IndexedFields:
             else:
                 values[field] = self._normalize(field, value)
         return values
+
+    def value(self, field: str, json: msgspec.Raw) -> FieldValue | None:
+        """Return what a field's column holds for this JSON value."""
+        try:
+            return self.values(f'{{"{field}":{bytes(json).decode()}}}').get(field)
+        except RejectedError:
+            return None  # The record was written before the field was indexed.
+
+    def default(self, field: str, value: Any) -> FieldValue | None:
+        """Return what a field's column would hold for a default, or None if it can't hold it."""
+        try:
+            default = self._normalize(field, msgspec.convert(value, TYPES[self.kinds[field]]))
+        except (msgspec.ValidationError, RejectedError):
+            return None
+        return default[: limits.DB_STRING_LENGTH] if isinstance(default, str) else default  # type: ignore[no-any-return]
 
     def _as_text(self, field: str, value: object) -> str:
         # Within a union, UUIDs and dates are encoded with a type tag, so they don't decode as

@@ -30,6 +30,15 @@ class TableDefinition(msgspec.Struct, frozen=True, array_like=True):
     """The indexed fields, or None for an untyped handle, whose table must already exist."""
 
 
+class FieldDefault(msgspec.Struct, frozen=True, array_like=True):
+    """What the caller reads for a field that a record lacks, if that isn't None."""
+
+    value: Any
+    """The default in the form of a search value, or None if it depends on the record."""
+    is_nullable: bool = False
+    """Whether the field can also be None."""
+
+
 class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
     """The arguments of `Table.search`, which documents them."""
 
@@ -38,6 +47,8 @@ class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
     reverse: bool = False
     after: str = ""
     limit: int = 10
+    defaults: dict[str, FieldDefault] = {}
+    """The defaults of the fields in `where` and `order_by`."""
 
 
 class SearchResponse(msgspec.Struct, frozen=True, array_like=True):

@@ -35,7 +35,16 @@ from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database, WriteRequest
 from microos.db._errors import translate
-from microos.db._messages import Data, Id, SearchRequest, SearchResponse, TableDefinition, WriteMode
+from microos.db._messages import (
+    Data,
+    FieldDefault,
+    Id,
+    Name,
+    SearchRequest,
+    SearchResponse,
+    TableDefinition,
+    WriteMode,
+)
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
 from microos.db._outbox import SCHEMA, ServedOutbox, relay
 from microos.db._workers import DatabaseThreadPool, run_unattended
@@ -165,19 +174,26 @@ class ServedDatabase:
             )
         database = self._database
         assert database is not None
-        try:
-            if not database.backend.blocks:
-                # An in-memory database never waits, so a thread would only add latency.
-                return function(database)
-            if item is not None and database.has_batches:
-                # The pool calls `batch` instead of `function` if similar requests are waiting.
-                batch = database.write_batch if writes else database.read_batch
-                return await self._request_pool.run(partial(function, database), batch, item)
-            return await self._request_pool.run(partial(function, database))
-        except MicroosError:
-            raise
-        except Exception as error:
-            raise self._translate(error, database, is_check=False) from error
+        is_retry = False
+        while True:
+            try:
+                if not database.backend.blocks:
+                    # An in-memory database never waits, so a thread would only add latency.
+                    return function(database)
+                if item is not None and database.has_batches:
+                    # The pool calls `batch` instead of `function` if similar requests are waiting.
+                    batch = database.write_batch if writes else database.read_batch
+                    return await self._request_pool.run(partial(function, database), batch, item)
+                return await self._request_pool.run(partial(function, database))
+            except MicroosError:
+                raise
+            except Exception as error:
+                # The database also rejects a request for a table that has been dropped. That had no
+                # effect, so try once more, and let the catalog find out what has happened.
+                database.catalog.invalidate()
+                if is_retry or database.backend.classify_error(error) is not RejectedError:
+                    raise self._translate(error, database, is_check=False) from error
+                is_retry = True
 
     async def write(self, request: WriteRequest) -> int:
         """Write a record, possibly in a batch with others, and return its new version."""
@@ -199,6 +215,7 @@ class ServedDatabase:
         except MicroosError:
             raise
         except Exception as error:
+            database.catalog.invalidate()
             raise self._translate(error, database, is_check=True) from error
 
     def _translate(self, error: Exception, database: Database, *, is_check: bool) -> MicroosError:
@@ -265,8 +282,13 @@ class ServedDatabase:
                 self._blocked_by = error
             raise
         self._id = id
+        self._expect_id(database)
         self._blocked_by = None
         return database
+
+    def _expect_id(self, database: Database) -> None:
+        """Keep requests from reaching another database before the next health check notices it."""
+        database.catalog.expect(self._id, spare_id=self._kernel.runtime.entropy(16).hex())
 
     def _identify(self, proposed: str, database: Database) -> str:
         """Return the database's ID, and synchronize with its clock."""
@@ -340,6 +362,7 @@ class ServedDatabase:
         self._url = url
         self._config_values = config_values
         self._database = Database(self.name, backend, self._time)
+        self._expect_id(self._database)
         if previous is not None:
             await self._maintain(previous, _close_backend)
         return self._database
@@ -492,7 +515,7 @@ class _TableGuard:
         """Read from a table without declaring any fields, so that its schema stays as it is."""
 
         def read_if_present(database: Database) -> R:
-            if not database.has_table(table):
+            if not database.catalog.has_table(table):
                 return empty
             return read(database, TableDefinition(table))
 
@@ -553,8 +576,10 @@ def build_database_service(
         return await guard.query("search", schema, read_page, empty=empty_page)
 
     @service.rpc(idempotent=True, internal=True, public=True)
-    async def count(schema: TableDefinition, where: dict[str, Any]) -> int:
-        count_rows = partial(Database.count, where=where)
+    async def count(
+        schema: TableDefinition, where: dict[str, Any], defaults: dict[str, FieldDefault]
+    ) -> int:
+        count_rows = partial(Database.count, where=where, defaults=defaults)
         return await guard.query("count", schema, count_rows, empty=0)
 
     @service.rpc(idempotent=True, internal=True, public=True)
@@ -587,6 +612,11 @@ def build_database_service(
     async def delete(schema: TableDefinition, id: Id, if_version: int | None) -> None:
         guard.require("write", "delete", schema)
         await served.use(lambda database: database.delete(schema, id, if_version))
+
+    @service.rpc(internal=True, public=True)
+    async def deregister(table: Name) -> None:
+        served.access.require_scope("db.deregister", "microos:db:write")
+        await served.use(lambda database: database.catalog.deregister(table))
 
     @service.check(every=CHECK_INTERVAL, timeout=CHECK_TIMEOUT)
     async def connection() -> None:

@@ -7,18 +7,17 @@ ID. The `_data` column holds the whole record as JSON, so any SQL client can que
 
 from __future__ import annotations
 
-import operator
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+import re
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
 from datetime import datetime
-from functools import lru_cache
 from itertools import chain
-from types import NoneType
 from typing import Any
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from microos._base import limits
 from microos._base.encoding.hashing import xxh3
@@ -31,27 +30,25 @@ from microos.db._backend import (
     RowWrite,
     StoredRow,
 )
-from microos.db._sql_connections import SQLConnections, sa
+from microos.db._sql_connections import POSTGRESQL_STATEMENT_TIMEOUT, SQLConnections, sa
+from microos.db._sql_statements import (
+    ROW_COLUMNS,
+    Fields,
+    count_query,
+    insert_statement,
+    search_query,
+    table_clause,
+)
 from microos.errors import RejectedError
 
 PURGE_BATCH_SIZE = 900
 """The maximum number of rows per `purge` call. Old SQLite versions allow only 999 parameters."""
 
 ID_TABLE = "_database"
-"""The table that stores the ID of the database."""
+"""The table that stores the ID of the database, and its catalog (`db/_catalog.py`)."""
 
 INDEX_NAME_LENGTH = 63
 """PostgreSQL's limit."""
-
-ROW_COLUMNS = {"_id": str, "_version": int, "_created": int, "_expires": int, "_data": str}
-
-PARAMETER_TYPES: Mapping[type, sa.types.TypeEngine[Any]] = {
-    str: sa.String(),
-    int: sa.BigInteger(),
-    float: sa.Double(),
-    bool: sa.Boolean(),
-    datetime: sa.DateTime(timezone=True),
-}
 
 # Strings must compare by code point. In MySQL, the table's collation takes care of that.
 COLUMN_TYPES: Mapping[FieldKind, Mapping[str, str]] = {
@@ -70,46 +67,61 @@ COLUMN_TYPES: Mapping[FieldKind, Mapping[str, str]] = {
     },
 }
 
+# Older row formats can't index 255 characters.
 # These collations don't ignore trailing spaces. Each server ignores the other's comment.
 MYSQL_TABLE_OPTIONS = (
-    "ENGINE InnoDB CHARACTER SET utf8mb4 "
+    "ENGINE InnoDB ROW_FORMAT DYNAMIC CHARACTER SET utf8mb4 "
     "COLLATE /*M! utf8mb4_nopad_bin */ /*!80017 utf8mb4_0900_bin */"
 )
 
 # Every health check lists the columns. SQLAlchemy's inspector would need a query per table, and
 # would warn about the types in the application's own tables.
-_INFORMATION_SCHEMA = (
-    "SELECT table_name, column_name, data_type FROM information_schema.columns "
-    "WHERE table_schema = {}() ORDER BY table_name, ordinal_position"
-)
 LIST_COLUMNS = {
     "sqlite": "SELECT t.name, c.name, c.type FROM sqlite_master t, pragma_table_info(t.name) c "
     "WHERE t.type = 'table' ORDER BY t.name, c.cid",
-    "postgresql": _INFORMATION_SCHEMA.format("current_schema"),
-    "mysql": _INFORMATION_SCHEMA.format("DATABASE"),
+    # List what our statements will find, which is any schema on the search path.
+    "postgresql": "SELECT relname, attname, format_type(atttypid, NULL) FROM pg_class t "
+    "JOIN pg_attribute ON attrelid = t.oid WHERE relkind IN ('r', 'p', 'v', 'f') AND attnum > 0 "
+    "AND NOT attisdropped AND t.oid IN (SELECT attrelid FROM pg_attribute WHERE attname = '_id') "
+    "AND pg_table_is_visible(t.oid) ORDER BY relname, attnum",
+    "mysql": "SELECT table_name, column_name, data_type FROM information_schema.columns "
+    "WHERE table_schema = DATABASE() ORDER BY table_name, ordinal_position",
 }
+
+LIST_MYSQL_SPELLINGS = (
+    "SELECT table_comment FROM information_schema.tables "
+    "WHERE table_schema = DATABASE() AND @@lower_case_table_names = 1"
+)
+"""A server that stores table names in lowercase leaves their spelling in our comments."""
 
 READ_TIME = {
     "postgresql": "SELECT extract(epoch FROM clock_timestamp())",
-    "mysql": "SELECT unix_timestamp(now(6))",
+    # `unix_timestamp` goes through local time, which is ambiguous when daylight saving time ends.
+    "mysql": "SELECT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6)) * 1e-6",
 }
 
-OPERATORS: Mapping[str, Callable[[Any, Any], Any]] = {
-    "eq": operator.eq,
-    "ne": operator.ne,
-    "lt": operator.lt,
-    "lte": operator.le,
-    "gt": operator.gt,
-    "gte": operator.ge,
-    "in": sa.ColumnClause.in_,
+RESERVED_COLUMNS = {
+    "sqlite": "",
+    "postgresql": "tableoid|xmin|cmin|xmax|cmax|ctid",
+    "mysql": "(?i)db_row_id|db_trx_id|db_roll_ptr|fts_doc_id",
+}
+"""Names that a column can't have even in quotes. Their fields' columns start with an underscore."""
+
+KINDS_OF_TYPES: Mapping[type, FieldKind] = {
+    str: "text",
+    int: "integer",
+    float: "float",
+    bool: "boolean",
+    datetime: "time",
 }
 
-
-_Fields = tuple[tuple[str, type], ...]
-"""The name and the type of each field that has a value."""
-
-_Conditions = tuple[tuple[str, str, type], ...]
-"""The field, the operator and the type of the value of each condition."""
+MYSQL_SESSION = (
+    # The server's own modes could turn empty strings into nulls, for example, and its limits could
+    # cut a result short or sort by a prefix.
+    "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_select_limit = "
+    f"{2**64 - 1}, sql_big_selects = ON, sql_safe_updates = OFF, sql_auto_is_null = OFF, "
+    "max_sort_length = 4096, unique_checks = ON, completion_type = 'NO_CHAIN'"
+)
 
 
 class _VersionMismatchError(Exception):
@@ -120,6 +132,8 @@ class SQLBackend(SQLConnections):
     """A SQL database. See `DatabaseBackend` for the methods."""
 
     has_transactions = True
+    applies_defaults = True
+    catalog_table = ID_TABLE
 
     def __init__(self, url: str, threads: int) -> None:
         super().__init__(url, threads)
@@ -131,8 +145,47 @@ class SQLBackend(SQLConnections):
         self.sqlalchemy_engine.dialect.use_insertmanyvalues_wo_returning = True
         self._file: tuple[int, int] | None = None
         """The device and inode numbers of the open SQLite file."""
+        self._reserved = re.compile(RESERVED_COLUMNS[self.kind])
+        self._expected_id = ""
+        self._thread = threading.local()
+        """Has `is_identifying` while this thread may use any database."""
+        sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_expected_database)
 
-    # Tables.
+    def _configure(self, connection: Any, _: object) -> None:
+        super()._configure(connection, _)
+        if self.kind == "mysql":
+            with closing(connection.cursor()) as cursor:
+                cursor.execute(MYSQL_SESSION)
+
+    # The database's ID.
+
+    def expect(self, id: str) -> None:
+        """Refuse connections to a database with another ID from now on, except in `identify`."""
+        self._expected_id = id
+
+    def _require_expected_database(self, connection: Any, record: Any, _: object) -> None:
+        """Check the ID once for each connection.
+
+        The pool replaces a closed connection without any request failing, and the host name may
+        lead to another server by then.
+        """
+        expected = self._expected_id
+        if record.info.get("id", "") == expected or "is_identifying" in vars(self._thread):
+            return
+        query = f"SELECT _data FROM {self._quote(ID_TABLE)} WHERE _id = 'id'"
+        with closing(connection.cursor()) as cursor:
+            if self.kind == "postgresql":
+                cursor.execute(f"{POSTGRESQL_STATEMENT_TIMEOUT}{self._local_role}; {query}", ())
+                while cursor.nextset():
+                    pass
+            else:
+                cursor.execute(query)
+            rows = cursor.fetchall()
+        if [id for (id,) in rows] != [expected]:
+            raise self.driver.OperationalError(
+                "the URL now points to a different database than before"
+            )
+        record.info["id"] = expected
 
     def identify(self, proposed: str) -> str:
         """Return the database's ID, storing `proposed` if it has none."""
@@ -140,9 +193,13 @@ class SQLBackend(SQLConnections):
         # Look at the file first. If it were deleted while we read, we would otherwise remember that
         # it is missing, see no change from then on, and keep writing to the deleted file.
         file = self._file_identity()
-        self._drop_outdated_connections()
-        existing = self._ensure_id_table()
-        row = existing if existing is not None else self._propose_id(proposed)
+        self._thread.is_identifying = True
+        try:
+            self._drop_outdated_connections()
+            existing = self._ensure_id_table()
+            row = existing if existing is not None else self._propose_id(proposed)
+        finally:
+            del self._thread.is_identifying
         self._file = file or self._file_identity()
         return row.data
 
@@ -185,6 +242,8 @@ class SQLBackend(SQLConnections):
         with self.connect() as connection:
             return float(connection.exec_driver_sql(READ_TIME[self.kind]).scalar_one())
 
+    # Tables.
+
     def tables(self) -> Mapping[str, FieldKinds]:
         return {name: fields for name, fields in self._tables().items() if name != ID_TABLE}
 
@@ -194,15 +253,29 @@ class SQLBackend(SQLConnections):
             types[self.kind].partition("(")[0].partition(" COLLATE")[0]: kind
             for kind, types in COLUMN_TYPES.items()
         }
-        tables: dict[str, dict[str, FieldKind]] = {}
+        columns: dict[str, dict[str, str]] = {}
+        spellings = {}
         with self.connect() as connection:
             for table, column, type in connection.exec_driver_sql(LIST_COLUMNS[self.kind]):
-                # The database may also hold the application's tables. Ours start with `_id`.
-                if column == "_id":
-                    tables[table] = {}
-                elif table in tables and not column.startswith("_") and type.lower() in kinds:
-                    tables[table][column] = kinds[type.lower()]
+                columns.setdefault(table, {})[column] = type.lower()
+            if self.kind == "mysql":
+                comments = connection.exec_driver_sql(LIST_MYSQL_SPELLINGS).scalars()
+                spellings = {comment.lower(): comment for comment in comments}
+
+        tables = {}
+        for table, types in columns.items():
+            # The database may also hold the application's own tables.
+            if ROW_COLUMNS.keys() <= types.keys():
+                tables[spellings.get(table, table)] = {
+                    column.lstrip("_"): kinds[type]
+                    for column, type in types.items()
+                    if type in kinds and self._column(column.lstrip("_")) == column
+                }
         return tables
+
+    def _column(self, field: str) -> str:
+        """Return the name of a field's column."""
+        return f"_{field}" if field and self._reserved.fullmatch(field) else field
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
         while True:
@@ -210,7 +283,11 @@ class SQLBackend(SQLConnections):
             statements = []
             if existing is None:
                 statements += self._create_table(table)
-            missing = {name: kind for name, kind in fields.items() if name not in (existing or {})}
+            missing = {
+                self._column(name): kind
+                for name, kind in fields.items()
+                if name not in (existing or {})
+            }
             if missing:
                 statements += self._add_columns(table, missing)
             if not statements:
@@ -235,7 +312,8 @@ class SQLBackend(SQLConnections):
             f"NULL, _created {integer} NOT NULL, _expires {integer} NOT NULL"
         )
         if self.kind == "mysql":
-            return [f"{start}, _data mediumtext NOT NULL, INDEX (_expires)) {MYSQL_TABLE_OPTIONS}"]
+            options = f"{MYSQL_TABLE_OPTIONS} COMMENT '{table}'"
+            return [f"{start}, _data mediumtext NOT NULL, INDEX (_expires)) {options}"]
         # Use a partial index, which excludes rows without a TTL.
         index = f"{self._create_index(table, '_expires')} (_expires) WHERE _expires < {NEVER}"
         return [f"{start}, _data text NOT NULL)", index]
@@ -295,11 +373,12 @@ class SQLBackend(SQLConnections):
                 deletes.setdefault(write.table, []).append((write.row.id, write.version))
 
         # Rows share an INSERT if they are in the same table and have values for the same fields.
-        inserts: dict[tuple[str, _Fields], list[dict[str, Any]]] = {}
+        inserts: dict[tuple[str, Fields], list[dict[str, Any]]] = {}
         for write in ordered:
-            fields = tuple((name, type(value)) for name, value in write.fields.items())
+            values = {self._column(name): value for name, value in write.fields.items()}
+            fields = tuple((name, type(value)) for name, value in values.items())
             columns = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True))
-            columns.update(write.fields)
+            columns.update(values)
             inserts.setdefault((write.table, fields), []).append(columns)
 
         # Each delete matches only the expected version, which makes this a compare-and-set.
@@ -316,17 +395,22 @@ class SQLBackend(SQLConnections):
         return True
 
     def _insert(
-        self, connection: sa.Connection, table: str, fields: _Fields, rows: list[dict[str, Any]]
+        self, connection: sa.Connection, table: str, fields: Fields, rows: list[dict[str, Any]]
     ) -> None:
         if self.kind != "postgresql" or len(rows) == 1:
-            connection.execute(_insert_statement(table, fields), rows)
+            connection.execute(insert_statement(table, fields), rows)
             return
         # One JSON parameter costs a fraction of the CPU time of a parameter per value.
-        name = self._quote(table)
-        columns = ", ".join(map(self._quote, rows[0]))
+        # Spell out the types, because the name of a table's own row type, such as `line`, may
+        # resolve to a built-in one.
+        types = {
+            self._quote(name): COLUMN_TYPES[KINDS_OF_TYPES[value_type]][self.kind]
+            for name, value_type in (*ROW_COLUMNS.items(), *fields)
+        }
+        definitions = ", ".join(f"{column} {type}" for column, type in types.items())
         connection.exec_driver_sql(
-            f"INSERT INTO {name} ({columns}) "
-            f"SELECT {columns} FROM json_populate_recordset(NULL::{name}, %s)",
+            f"INSERT INTO {self._quote(table)} ({', '.join(types)}) "
+            f"SELECT * FROM json_to_recordset(%s) AS given({definitions})",
             (msgspec.json.encode(rows).decode(),),
         )
 
@@ -355,28 +439,33 @@ class SQLBackend(SQLConnections):
             return self._delete(connection, table, [(id, version)])
 
     def remove(self, table: str, ids: Sequence[str]) -> None:
-        rows = _table(table)
+        rows = table_clause(table)
         with self.transaction() as connection:
             connection.execute(rows.delete().where(rows.c._id.in_(ids)))
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
-        conditions, values = _split(query)
-        cursor_type: Any = None
-        if query.after is not None:
-            values["value"], values["id"] = query.after
-            cursor_type = type(values["value"])
-        statement = _search_statement(table, conditions, query.order, query.reverse, cursor_type)
         with self.connect() as connection:
-            rows = connection.execute(statement, {**values, "limit": query.limit}).all()
+            rows = connection.execute(*search_query(table, self._for_columns(query))).all()
         return [StoredRow(*row) for row in rows]
 
     def count(self, table: str, query: RowQuery) -> int:
-        conditions, values = _split(query)
         with self.connect() as connection:
-            return int(connection.scalar(_count_statement(table, conditions), values))
+            return int(connection.scalar(*count_query(table, self._for_columns(query))))
+
+    def _for_columns(self, query: RowQuery) -> RowQuery:
+        """Replace the names of a query's fields with those of their columns."""
+        column = self._column
+        return replace(
+            query,
+            conditions=tuple(
+                [replace(each, field=column(each.field)) for each in query.conditions]
+            ),
+            order=column(query.order),
+            defaults={column(field): value for field, value in query.defaults.items()},
+        )
 
     def purge(self, table: str, now: int) -> bool:
-        rows = _table(table)
+        rows = table_clause(table)
         # The literal lets SQLite and PostgreSQL use the partial index.
         expired = (rows.c._expires < sa.literal_column(str(NEVER)), rows.c._expires <= now)
         with self.transaction() as connection:
@@ -385,105 +474,3 @@ class SQLBackend(SQLConnections):
                 # Repeat the condition, in case a row has been rewritten since the query.
                 connection.execute(rows.delete().where(*expired, rows.c._id.in_(ids)))
         return len(ids) == PURGE_BATCH_SIZE
-
-
-def _column(name: str, value_type: type = object) -> sa.ColumnClause[Any]:
-    # Always quote, because SQLAlchemy doesn't know every server version's reserved words.
-    return sa.column(sa.quoted_name(name, True), PARAMETER_TYPES.get(value_type))
-
-
-def _parameter(name: str, value_type: type) -> sa.BindParameter[Any]:
-    return sa.bindparam(name, type_=PARAMETER_TYPES.get(value_type))
-
-
-@lru_cache(1024)
-def _table(name: str, fields: _Fields = ()) -> sa.TableClause:
-    columns = (_column(*each) for each in (*ROW_COLUMNS.items(), *fields))
-    return sa.table(sa.quoted_name(name, True), *columns)
-
-
-# Building a statement and its cache key costs more than running it, so statements are reused.
-
-
-@lru_cache(1024)
-def _insert_statement(table: str, fields: _Fields) -> sa.Insert:
-    return _table(table, fields).insert()
-
-
-def _split(query: RowQuery) -> tuple[_Conditions, dict[str, Any]]:
-    """Separate the shape of a query's conditions from their values."""
-    shape = []
-    values: dict[str, Any] = {"now": query.now}
-    for number, condition in enumerate(query.conditions):
-        values[f"value_{number}"] = condition.value
-        example = condition.value[0] if condition.operator == "in" else condition.value
-        shape.append((condition.field, condition.operator, type(example)))
-    return tuple(shape), values
-
-
-def _where(rows: sa.TableClause, conditions: _Conditions) -> list[sa.ColumnElement[bool]]:
-    where = [rows.c._expires > _parameter("now", int)]
-    for number, (name, operator_name, value_type) in enumerate(conditions):
-        field = _column(name, value_type)
-        if value_type is NoneType:
-            where.append(field.is_(None))
-        else:
-            compare = OPERATORS[operator_name]
-            where.append(compare(field, _parameter(f"value_{number}", value_type)))
-    return where
-
-
-@lru_cache(1024)
-def _count_statement(table: str, conditions: _Conditions) -> sa.Executable:
-    rows = _table(table)
-    return sa.select(sa.func.count()).select_from(rows).where(*_where(rows, conditions))
-
-
-@lru_cache(1024)
-def _search_statement(
-    table: str, conditions: _Conditions, order: str, reverse: bool, cursor_type: type | None
-) -> sa.Executable:
-    """Return a search whose parameters are those of `_where`, `limit`, and the cursor's.
-
-    Args:
-        order: The field to sort by before the ID, or an empty string.
-        cursor_type: The type of the cursor's sort value, or None on the first page. The cursor's
-            parameters are `value` and `id`.
-    """
-    rows = _table(table)
-    where = _where(rows, conditions)
-    if order:
-        sort_column = _column(order)
-        sort_keys = [sort_column, rows.c._id]
-        where.append(sort_column.is_not(None))
-    else:
-        sort_keys = [rows.c._id]
-    if cursor_type is not None:
-        where += _after_cursor(sort_keys, cursor_type, reverse=reverse)
-
-    ordering = [key.desc() if reverse else key for key in sort_keys]
-    limit = sa.bindparam("limit", type_=sa.Integer)
-    return rows.select().where(*where).order_by(*ordering).limit(limit)
-
-
-def _after_cursor(
-    sort_keys: Sequence[sa.ColumnElement[Any]], cursor_type: type, *, reverse: bool
-) -> list[sa.ColumnElement[bool]]:
-    """Return the conditions that resume after the previous page's last row (keyset pagination).
-
-    Args:
-        sort_keys: Either the ID, or a field and the ID.
-    """
-    follows = operator.lt if reverse else operator.gt
-    last_id = _parameter("id", str)
-    if len(sort_keys) == 1:
-        return [follows(sort_keys[0], last_id)]
-
-    # The second condition implies the first, but MySQL can only use the index with the first form,
-    # and PostgreSQL only with the second.
-    follows_or_equals = operator.le if reverse else operator.ge
-    last_value = _parameter("value", cursor_type)
-    return [
-        follows_or_equals(sort_keys[0], last_value),
-        follows(sa.tuple_(*sort_keys), sa.tuple_(last_value, last_id)),
-    ]

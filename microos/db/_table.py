@@ -10,7 +10,7 @@ A handle encodes records as JSON and sends each request to a node that serves th
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, datetime
 from enum import Enum
 from types import MappingProxyType
@@ -22,11 +22,19 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, type_name
 from microos._base.python.arguments import require_seconds, require_str
-from microos._base.values import UNTYPED, Codec, InvalidValueError, storage_codec_of
+from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._base.values.shapes import Shape, members_of
 from microos._kernel.execution.handle import Handle, any_thread, in_caller
 from microos.db._backend import NEVER, FieldKind, StoredRow
-from microos.db._messages import NAME, SearchRequest, SearchResponse, TableDefinition, WriteMode
+from microos.db._defaults import default_of, json_value
+from microos.db._messages import (
+    NAME,
+    FieldDefault,
+    SearchRequest,
+    SearchResponse,
+    TableDefinition,
+    WriteMode,
+)
 from microos.errors import LimitError, RejectedError
 from microos.event._events import Events
 from microos.event._record import EventRecord
@@ -143,7 +151,7 @@ class Table(Handle, Generic[T]):
 
         Raises:
             NoMemberError: If no node serves the database.
-            UnavailableError: If the database is unreachable.
+            UnavailableError: If the database is unreachable, or the table has been dropped.
             RejectedError: If the stored record is not of this table's type.
         """
         row = await self._call("read", _row, (self._schema, _check_id(id)), timeout)
@@ -172,7 +180,8 @@ class Table(Handle, Generic[T]):
         Every string, number, boolean and datetime field of the table's type is indexed, except for
         `Decimal` fields, and you can refer to a field by its name or alias. Only the first 255
         characters of a string are indexed. To filter on a field whose name clashes with a parameter
-        of this method, use an operator suffix, as in `limit__in=[5]`.
+        of this method, use an operator suffix, as in `limit__in=[5]`. A record that lacks a field
+        is matched and sorted by the field's default.
 
         Args:
             order_by: The field to sort by, with ties broken by ID. Records in which the field is
@@ -196,6 +205,7 @@ class Table(Handle, Generic[T]):
             reverse=reverse,
             after=after,
             limit=limit,
+            defaults=self._defaults([*where, order_by]),
         )
         response = await self._call("search", _search_response, (self._schema, search), timeout)
 
@@ -232,10 +242,16 @@ class Table(Handle, Generic[T]):
             **where: The conditions, as for `search`.
         """
         conditions = self._conditions(where)
+        defaults = self._defaults([*where, order_by])
 
         async def read_page(after: bytes) -> tuple[list[tuple[str, StoredRow]], bytes, bool]:
             search = SearchRequest(
-                conditions, self._key(order_by), reverse, after.decode(), limits.DB_PAGE_MAX
+                conditions,
+                self._key(order_by),
+                reverse,
+                after.decode(),
+                limits.DB_PAGE_MAX,
+                defaults,
             )
             response = await self._call("search", _search_response, (self._schema, search), timeout)
             is_last_page = not response.next
@@ -254,7 +270,7 @@ class Table(Handle, Generic[T]):
         Raises:
             RejectedError, NoMemberError, UnavailableError: As for `search`.
         """
-        arguments = (self._schema, self._conditions(where))
+        arguments = (self._schema, self._conditions(where), self._defaults(where))
         count: int = await self._call("count", _integer, arguments, timeout)
         return count
 
@@ -417,10 +433,19 @@ class Table(Handle, Generic[T]):
 
     def _conditions(self, where: Mapping[str, Any]) -> dict[str, Any]:
         """Convert search conditions to the keys and values that JSON records use."""
-        return {
-            self._key(name): msgspec.json.decode(UNTYPED.render(value, name))
-            for name, value in where.items()
-        }
+        return {self._key(name): json_value(value, name) for name, value in where.items()}
+
+    def _defaults(self, names: Iterable[str]) -> dict[str, FieldDefault]:
+        """Return the defaults of the fields that these conditions or sort orders refer to."""
+        fields = self._schema.fields or {}
+        defaults = {}
+        for name in map(self._key, names):
+            key = name if name in fields else name.rpartition("__")[0]
+            if key in fields:
+                (record,) = members_of(self._codec.shape)
+                if default := default_of(record, record.fields[key]):
+                    defaults[key] = default
+        return defaults
 
     def _encode(self, id: str, value: T) -> str:
         """Encode a value as JSON, checking that it can be decoded as the table's type."""

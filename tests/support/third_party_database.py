@@ -24,6 +24,7 @@ class Dictionary:
 
     blocks = False
     has_transactions = True
+    applies_defaults = True
 
     def __init__(self, url: str, threads: int) -> None:
         self._id = ""
@@ -75,7 +76,7 @@ class Dictionary:
     def _select(self, table: str, query: RowQuery) -> Rows:
         def fits(row: StoredRow, fields: Mapping[str, FieldValue]) -> bool:
             for each in query.conditions:
-                value = fields.get(each.field)
+                value = fields.get(each.field, query.defaults.get(each.field))
                 if each.operator != "eq" and value is None:
                     return False
                 if not OPERATORS[each.operator](value, each.value):
@@ -88,7 +89,7 @@ class Dictionary:
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         found: list[tuple[Any, str, StoredRow]] = []
         for id, (row, fields) in self._select(table, query).items():
-            value: Any = fields.get(query.order) if query.order else ""
+            value: Any = {**query.defaults, **fields}.get(query.order) if query.order else ""
             if value is not None:
                 found.append((value, id, row))
         found.sort(key=lambda each: each[:2], reverse=query.reverse)

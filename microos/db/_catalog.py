@@ -1,0 +1,377 @@
+"""The tables of a served database: creating them, adding fields, and noticing that one is lost.
+
+Tables are created on first use, so a table that was dropped would come back empty, and its records
+would seem never to have existed. The database therefore has a catalog, with a row for each table
+that it has had. A table that is in the catalog but doesn't exist is unavailable until an operator
+restores or deregisters it. The catalog travels with the data, so a dump or an old backup is
+consistent with it. A table that isn't listed, like those of format 6 and earlier, is added as found.
+
+What we know about the tables is cached, and forgotten after any error, because the URL may lead to
+another server by the time that we have reconnected. Learning it again starts with the database's ID.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from microos._base import limits
+from microos.db._backend import (
+    MUST_NOT_EXIST,
+    NEVER,
+    DatabaseBackend,
+    FieldCondition,
+    FieldKind,
+    FieldKinds,
+    RowQuery,
+    RowWrite,
+    StoredRow,
+)
+from microos.db._fields import IndexedFields
+from microos.db._messages import TableDefinition
+from microos.errors import LimitError, RejectedError, UnavailableError
+
+CATALOG_TABLE = "microos_tables"
+"""The table that holds the catalog, unless the backend names another in `catalog_table`."""
+
+UNFINISHED_COPY = "unfinished copy"
+"""The ID of the catalog's row that exists while `copy_database` writes to this database."""
+
+SETTLE_TIME = 15_000_000
+"""Microseconds after which every serving node knows of a new field: three health checks."""
+
+FILL_WAIT = 1.0
+"""Seconds that a search waits for another thread to fill columns, before it gives up its own."""
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    """The data of a table's row in the catalog."""
+
+    filled: tuple[str, ...] = ()
+    """The fields whose column has the value of every record that has one."""
+    added: dict[str, int] = {}
+    """When each of the other fields was first searched, in microseconds of Unix time."""
+
+
+class Catalog:
+    """The tables of one database. All methods block, except for `expect` and `invalidate`.
+
+    Args:
+        now: Returns the database's Unix time in microseconds.
+    """
+
+    def __init__(self, name: str, backend: DatabaseBackend, now: Callable[[], int]) -> None:
+        self._name = name
+        self._backend = backend
+        self._now = now
+        self._catalog_table: str = getattr(backend, "catalog_table", CATALOG_TABLE)
+        self._id = ""
+        self._spare_id = ""
+        self._cached: dict[str, IndexedFields] = {}
+        self._listed: dict[str, _Entry] = {}
+        """The entries of the tables that we have found in the catalog."""
+        self._has_catalog = False
+        self._preparing = threading.Lock()
+        self._filling = threading.Lock()
+
+    # The database.
+
+    def expect(self, id: str, spare_id: str) -> None:
+        """From now on, use only the database with this ID.
+
+        Args:
+            spare_id: A random ID, which another database gets if it has none.
+        """
+        self._spare_id = spare_id
+        if id != self._id:
+            self._id = id
+            self.invalidate()
+            if hasattr(type(self._backend), "expect"):
+                self._backend.expect(id)  # type: ignore[attr-defined]
+
+    def invalidate(self) -> None:
+        """Forget what is known about the tables."""
+        # Replace the dictionaries, so that a thread that is still at work updates the old ones.
+        self._cached = {}
+        self._listed = {}
+        self._has_catalog = False
+
+    def _require_same_database(self) -> None:
+        if self._id and self._backend.identify(self._spare_id) != self._id:
+            raise UnavailableError(
+                f"database {self._name!r}: the URL now points to a different database than before, "
+                "so nothing was read or written; point it to the original one",
+                reason="connection_lost",
+            )
+
+    def refresh(self) -> list[str]:
+        """Catch up with other nodes' tables and fields, and return the tables in use here."""
+        with self._preparing:
+            cached = self._cached
+            actual = self.tables()
+            for name, fields in list(cached.items()):
+                if actual.get(name) != fields.kinds:
+                    del cached[name]
+            for name in actual:
+                if name not in self._listed:
+                    self.register(name)
+            return list(cached)
+
+    # Tables.
+
+    def tables(self) -> Mapping[str, FieldKinds]:
+        """Return the tables that exist, with their indexed fields."""
+        tables = dict(self._backend.tables())
+        tables.pop(self._catalog_table, None)
+        return tables
+
+    def has_table(self, name: str) -> bool:
+        """Return whether a table exists, or raise `UnavailableError` if it has been lost."""
+        if name in self._cached:
+            return True
+        self._require_same_database()
+        with self._preparing:
+            return name in self._tables_unless_lost(name)
+
+    def table(self, schema: TableDefinition) -> IndexedFields:
+        """Return a table's indexed fields, creating the table and any new fields on first use."""
+        cached = self._cached
+        table = cached.get(schema.name)
+        declared = schema.fields or {}
+        if table is not None and declared.items() <= table.kinds.items():
+            return table
+        # Ask before taking the lock, or during an outage, threads would time out one after another.
+        self._require_same_database()
+        with self._preparing:
+            table = self._prepare_table(schema)
+            cached[schema.name] = table
+        return table
+
+    def _tables_unless_lost(self, name: str) -> Mapping[str, FieldKinds]:
+        """Return all tables, or raise if the one with this name lacks records that it once had."""
+        if self.read(UNFINISHED_COPY) is not None:
+            raise UnavailableError(
+                f"database {self._name!r} is the target of a `copy_database` that hasn't finished, "
+                "so it may lack records; run the copy again",
+                reason="storage",
+            )
+        # A table is listed after its creation. Reading in the opposite order keeps us from taking
+        # one that another node is just creating for lost.
+        is_listed = self.read(_row_id(name)) is not None
+        tables = self.tables()
+        if is_listed and name not in tables:
+            raise UnavailableError(
+                f"table {name!r} has disappeared from the database {self._name!r}, so nothing was "
+                "read or written; restore it, or if its records are no longer needed, run "
+                f"`microos db deregister {self._name} --table {name}`",
+                reason="storage",
+            )
+        return tables
+
+    def _prepare_table(self, schema: TableDefinition) -> IndexedFields:
+        """Create whatever the database lacks of a table, and return all of the table's fields."""
+        tables = self._tables_unless_lost(schema.name)
+        exists = schema.name in tables
+        stored = tables.get(schema.name, {})
+        if schema.fields is None and not exists:  # An untyped handle never changes the schema.
+            raise RejectedError(
+                f"table {schema.name!r} does not exist in database {self._name!r}; `microos db "
+                f"list {self._name}` lists the tables"
+            )
+
+        # Fields are only ever added. Other versions of the application may use the rest.
+        added = _new_fields(schema.name, schema.fields or {}, stored)
+        if not exists:
+            _check_case("table", [schema.name], tables)
+        _check_case(f"table {schema.name!r}: the field", added, stored)
+        if len(stored) + len(added) > limits.DB_FIELDS:
+            raise LimitError(
+                f"table {schema.name!r}: at most {limits.DB_FIELDS} fields can be indexed; move "
+                "some fields into a nested object"
+            )
+
+        if added or not exists:
+            self._backend.prepare(schema.name, added)
+        self.register(schema.name, filled=() if exists else tuple(added))
+        return IndexedFields(schema.name, {**stored, **added})
+
+    def register(self, table: str, filled: tuple[str, ...] = ()) -> None:
+        """Add a table to the catalog unless it is listed, with the fields that need no filling."""
+        self._update(table, lambda entry: entry or _Entry(filled))
+
+    def deregister(self, table: str) -> None:
+        """Remove a lost table from the catalog, so that its next use creates it again."""
+        self._require_same_database()
+        with self._preparing:
+            row = self.read(_row_id(table))
+            if table in self.tables():
+                raise RejectedError(
+                    f"table {table!r} still exists in the database {self._name!r}; only a table "
+                    "that has been dropped can be deregistered"
+                )
+            if row is None:
+                raise RejectedError(
+                    f"table {table!r} is not registered in the database {self._name!r}; check its "
+                    "name"
+                )
+            self.delete(row)
+            self.invalidate()
+
+    # Fields.
+
+    def fill(self, table: IndexedFields, fields: Sequence[str]) -> None:
+        """Make sure that the columns of these fields are null only in records without a value.
+
+        A new column starts out null, although records may have had the field all along, as when a
+        `dict` becomes a dataclass. Other nodes also leave it null until they learn of it, so a pass
+        over the null rows only counts if it starts `SETTLE_TIME` after the first one.
+        """
+        entry = self._listed.get(table.name, _Entry())
+        unfilled = [field for field in fields if field not in entry.filled]
+        if not unfilled:
+            return
+        if not self._filling.acquire(timeout=FILL_WAIT):
+            raise UnavailableError(
+                f"table {table.name!r}: the field {unfilled[0]!r} is still being indexed; try "
+                "again later",
+                reason="storage",
+            )
+        try:
+            for field in unfilled:
+                self._fill_column(table, field)
+        finally:
+            self._filling.release()
+
+    def _fill_column(self, table: IndexedFields, field: str) -> None:
+        started = self._now()
+
+        def note_start(entry: _Entry | None) -> _Entry:
+            entry = entry or _Entry()
+            if field in entry.filled:
+                return entry
+            return replace(entry, added={field: started, **entry.added})
+
+        def note_end(entry: _Entry | None) -> _Entry:
+            entry = entry or _Entry()
+            added = {name: time for name, time in entry.added.items() if name != field}
+            return _Entry(tuple(dict.fromkeys((*entry.filled, field))), added)
+
+        entry = self._update(table.name, note_start)
+        if field in entry.filled:
+            return
+
+        # Rewrite all columns, including any that another node has added since our last check.
+        table = IndexedFields(table.name, self.tables().get(table.name, table.kinds))
+        for rows in pages(self._backend, table.name, is_null(field, started)):
+            writes = []
+            for row in rows:
+                with suppress(RejectedError):  # A value of the wrong type can't be indexed.
+                    values = table.values(row.data)
+                    if field in values:
+                        writes.append(RowWrite(table.name, row, values, row.version))
+            # A row with another version has been rewritten, and so needs no filling. It does roll
+            # back the rest of a batch.
+            if writes and not (self._backend.has_transactions and self._backend.write(writes)):
+                for write in writes:
+                    self._backend.write([write])
+
+        if started >= entry.added[field] + SETTLE_TIME:
+            self._update(table.name, note_end)
+
+    # The catalog's own rows.
+
+    def incompleteness(self) -> str:
+        """Return why the database lacks records, or an empty string. This writes nothing."""
+        # The catalog of a database from format 6 or earlier may not exist yet.
+        if self._catalog_table == CATALOG_TABLE and CATALOG_TABLE not in self._backend.tables():
+            return ""
+        all_pages = pages(self._backend, self._catalog_table, RowQuery(now=0))
+        ids = [row.id for rows in all_pages for row in rows]
+        if UNFINISHED_COPY in ids:
+            return "it is the target of a copy that hasn't finished; run that copy again"
+        prefix = _row_id("")
+        listed = [id.removeprefix(prefix) for id in ids if id.startswith(prefix)]
+        tables = self.tables()
+        if lost := [name for name in listed if name not in tables]:
+            return (
+                f"its table {lost[0]!r} has disappeared; restore it, or run `microos db deregister "
+                f"NAME --table {lost[0]}`"
+            )
+        return ""
+
+    def read(self, id: str) -> StoredRow | None:
+        """Return a row of the catalog, creating the catalog first if necessary."""
+        if not self._has_catalog:
+            if self._catalog_table not in self._backend.tables():
+                self._backend.prepare(self._catalog_table, {})
+            self._has_catalog = True
+        return self._backend.read(self._catalog_table, id)
+
+    def write(self, id: str, data: str, previous: StoredRow | None) -> bool:
+        """Replace the result of `read`, and return False if it has changed since."""
+        version = MUST_NOT_EXIST if previous is None else previous.version
+        row = StoredRow(id, version + 1, created=0, expires=NEVER, data=data)
+        return self._backend.write([RowWrite(self._catalog_table, row, {}, version)])
+
+    def delete(self, row: StoredRow) -> None:
+        """Delete the result of `read`."""
+        self._backend.delete(self._catalog_table, row.id, row.version)
+
+    def _update(self, table: str, change: Callable[[_Entry | None], _Entry]) -> _Entry:
+        """Change a table's entry, and return the new one. Nothing is written if it is the same."""
+        listed = self._listed
+        while True:
+            row = self.read(_row_id(table))
+            old = None if row is None else msgspec.json.decode(row.data, type=_Entry)
+            new = change(old)
+            if new == old or self.write(_row_id(table), msgspec.json.encode(new).decode(), row):
+                listed[table] = new
+                return new
+
+
+def pages(backend: DatabaseBackend, table: str, query: RowQuery) -> Iterator[Sequence[StoredRow]]:
+    """Yield all rows that match a query without a sort field, a page at a time."""
+    query = replace(query, limit=limits.DB_PAGE_MAX)
+    while rows := backend.search(table, query):
+        yield rows
+        if len(rows) < query.limit:
+            return
+        query = replace(query, after=(None, rows[-1].id))
+
+
+def is_null(field: str, now: int) -> RowQuery:
+    """Return the query for the rows in which a field's column is null."""
+    return RowQuery(now, (FieldCondition(field, "eq", None),))
+
+
+def _row_id(table: str) -> str:
+    return f"table {table}"
+
+
+def _new_fields(table: str, declared: FieldKinds, stored: FieldKinds) -> dict[str, FieldKind]:
+    """Return the declared fields that a table lacks, or raise if it has one of another kind."""
+    added: dict[str, FieldKind] = {}
+    for name, kind in declared.items():
+        if name not in stored:
+            added[name] = kind
+        elif stored[name] != kind:
+            raise RejectedError(
+                f"table {table!r}: the field {name!r} is stored as {stored[name]}, but "
+                f"the application declares it as {kind}; rename the field"
+            )
+    return added
+
+
+def _check_case(what: str, new: Iterable[str], existing: Iterable[str]) -> None:
+    """Reject names that differ only in case, because some databases are case-insensitive."""
+    names = {name.lower(): name for name in existing}
+    for name in new:
+        other = names.setdefault(name.lower(), name)
+        if other != name:
+            raise RejectedError(
+                f"{what} {name!r} conflicts with {other!r}: names must differ by more than case"
+            )
