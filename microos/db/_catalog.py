@@ -4,10 +4,10 @@ Tables are created on first use, so a table that was dropped would come back emp
 would seem never to have existed. The database therefore has a catalog, with a row for each table
 that it has had. A table that is in the catalog but doesn't exist is unavailable until an operator
 restores or deregisters it. The catalog travels with the data, so a dump or an old backup is
-consistent with it. A table that isn't listed, like those of format 6 and earlier, is added as found.
+consistent with it. A table that isn't listed, as in format 6 and earlier, is added when we find it.
 
 What we know about the tables is cached, and forgotten after any error, because the URL may lead to
-another server by the time that we have reconnected. Learning it again starts with the database's ID.
+another server once we have reconnected. Learning it again starts with the database's ID.
 """
 
 from __future__ import annotations

@@ -471,6 +471,7 @@ def test_each_request_in_a_batch_has_its_own_outcome(
         commits.append(len(writes))
         return write(writes)
 
+    database.count(schema, {})  # Creating the table writes to the catalog.
     monkeypatch.setattr(backend, method, counting)
     version = put(database, schema, "a", {"n": 0})
     put(database, schema, "b", {"n": 0})

@@ -83,7 +83,7 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
         thread.join()
 
     assert len(connections) <= THREADS
-    assert len(creations) == 1
+    assert creations.count("things") == 1
 
     with cursor_of(backend) as cursor:
         backend.close()

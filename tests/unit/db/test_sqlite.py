@@ -110,15 +110,18 @@ def test_a_thousand_calls_need_few_connections_and_create_a_table_once(
     backend.close()
 
     assert 0 < connections <= 4
-    assert sum("CREATE TABLE" in statement for statement in statements) == 1
+    assert sum('CREATE TABLE "orders"' in statement for statement in statements) == 1
 
 
 def test_a_table_is_recreated_after_an_old_backup_is_restored() -> None:
     backend = SQLBackend("sqlite://", 1)
+    backend.identify("shop")
     database = Database("shop", backend, time.time)
+    with cursor_of(backend) as cursor:
+        dump = cursor.connection.serialize()
     assert database.read(SCHEMA, "o-1") is None
     with cursor_of(backend) as cursor:
-        cursor.execute("DROP TABLE orders")
+        cursor.connection.deserialize(dump)
 
     database.purge()
     assert database.read(SCHEMA, "o-1") is None
