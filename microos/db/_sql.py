@@ -30,7 +30,7 @@ from microos.db._backend import (
     RowWrite,
     StoredRow,
 )
-from microos.db._sql_connections import POSTGRESQL_STATEMENT_TIMEOUT, SQLConnections, sa
+from microos.db._sql_connections import SQLConnections, sa
 from microos.db._sql_statements import (
     ROW_COLUMNS,
     Fields,
@@ -151,8 +151,8 @@ class SQLBackend(SQLConnections):
         """Has `is_identifying` while this thread may use any database."""
         sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_expected_database)
 
-    def _configure(self, connection: Any, _: object) -> None:
-        super()._configure(connection, _)
+    def _configure(self, connection: Any, record: Any) -> None:
+        super()._configure(connection, record)
         if self.kind == "mysql":
             with closing(connection.cursor()) as cursor:
                 cursor.execute(MYSQL_SESSION)
@@ -175,7 +175,7 @@ class SQLBackend(SQLConnections):
         query = f"SELECT _data FROM {self._quote(ID_TABLE)} WHERE _id = 'id'"
         with closing(connection.cursor()) as cursor:
             if self.kind == "postgresql":
-                cursor.execute(f"{POSTGRESQL_STATEMENT_TIMEOUT}{self._local_role}; {query}", ())
+                cursor.execute(f"SELECT 1{self._local_role}; {query}", ())
                 while cursor.nextset():
                     pass
             else:
