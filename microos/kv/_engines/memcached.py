@@ -81,6 +81,8 @@ CRAWLER_RETRY_DELAY = 0.05
 LISTING_UNSUPPORTED = rb"ERROR\r|ERROR metadump|BADCLASS|CLIENT_ERROR (bad|lru)"
 """The responses of a server that can't list keys, as opposed to one that is overloaded."""
 
+CAS_DISABLED = "memcached runs with -C, which turns off compare-and-set; start it without -C"
+
 WRITE_SUCCEEDED = (b"STORED\r\n", b"DELETED\r\n")
 WRITE_CONDITION_FAILED = (b"NOT_STORED\r\n", b"EXISTS\r\n", b"NOT_FOUND\r\n")
 
@@ -114,6 +116,8 @@ class MemcachedBackend(UnorderedBackend):
         try:
             with self._connected() as client:
                 settings = client.stats("settings")
+                if settings.get(b"cas_enabled") == b"no":
+                    raise SettingsError([CAS_DISABLED])
         except (MemcacheError, OSError) as error:
             if "unauthenticated" in str(error):
                 problem = "the server requires a login, which isn't supported for memcached"
@@ -296,6 +300,9 @@ class _MemcachedBatch:
                     commands[key] = self._store_command(b"set", key, entry, now)
             elif entry is old_entry:
                 del self.pending[key]  # There is nothing to write.
+            elif cas_token == b"0":  # The server has been restarted with -C since we started.
+                for index in self.pending.pop(key):
+                    self.results[index] = UnavailableError(f"nothing was changed: {CAS_DISABLED}")
             elif cas_token:  # The read found an item, which must still be the same.
                 commands[key] = self._store_command(b"cas", key, entry, now, cas_token)
             else:  # The read found no item, and there must still be none.
@@ -445,8 +452,8 @@ def _listing_error(line: bytes) -> Exception:
     text = line.decode(errors="replace").strip()
     if re.match(LISTING_UNSUPPORTED, line):
         return RejectedError(
-            f"memcached cannot list keys ({text}); use version 1.6.18 or later, with "
-            "`lru_crawler metadump` enabled"
+            f"memcached cannot list keys ({text}); use version 1.6.18 or later, and start it "
+            "without -X, `-o no_lru_crawler` or `-o no_modern`"
         )
     error: Exception = MemcacheError(text)
     return error

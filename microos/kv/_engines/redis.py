@@ -58,14 +58,21 @@ from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE, pack_entry, version_to_
 
 REQUIRE_PRIMARY = b"""
 local attempt = redis.pcall('SETRANGE', KEYS[1], 0, '')
-if type(attempt) == 'table' and attempt.err:find('READONLY') then
-    return redis.error_reply('READONLY the server is a replica, not a primary')
+if type(attempt) == 'table' then
+    if attempt.err:find('READONLY') then
+        return redis.error_reply('READONLY the server is a replica, not a primary')
+    end
+    if attempt.err:find('cluster is down') then return attempt end
 end
 """
-"""Starts every script, because a demoted primary would go on serving reads, with stale values.
+"""Starts every script, because a former primary would go on serving reads, with stale values.
 
-Scripts can't ask for the server's role, so this attempts a write that changes nothing. It ignores
-other errors, because a primary whose memory or disk is full can still be read.
+This attempts a write that changes nothing. A read-only replica refuses it, and so does a primary
+that is cut off from its cluster, which `cluster-allow-reads-when-down` would let us read. Other
+errors are ignored, because a primary whose memory or disk is full can still be read.
+
+A replica with `replica-read-only no` accepts the write. Only INFO would tell a script so, which
+needs a permission and takes several times as long as the rest. `RedisPool.asks_role` covers that.
 """
 
 READ = (
@@ -143,10 +150,11 @@ _BAD_URL_TEXT = re.compile("DB index|SELECT is not allowed|Client names|protecte
 
 
 class _PrimaryReport(NamedTuple):
-    """One primary's contribution to the `BucketBackend` attributes of the same names."""
+    """What a ping found out about one primary. See `BucketBackend` for the first two fields."""
 
     volatility: str
     evicts: bool = False
+    lacks_file: bool = False
 
 
 class _RedisUrl(NamedTuple):
@@ -280,6 +288,8 @@ class RedisBackend(UnorderedBackend):
         self.volatility: str | None = None
         """How the engine could lose data: empty if it can't, or None until a ping has succeeded."""
         self.evicts = False
+        self._lacked_file: bool | None = None
+        """Whether the last ping found a primary without a complete append-only file."""
 
     # Keys.
 
@@ -362,7 +372,8 @@ class RedisBackend(UnorderedBackend):
             cursor = None
             while cursor != b"0":
                 command = ("SCAN", cursor or 0, "MATCH", pattern, "COUNT", SCAN_COUNT)
-                connection.send_pipeline([command, self._role_check])
+                # A replica in a cluster redirects the script, but serves the scan.
+                connection.send_pipeline([command, self._role_check], asks_role=True)
                 page, role = connection.receive_pipeline(2)
                 _require_primary(role)
                 cursor, keys = _checked(page)
@@ -394,7 +405,7 @@ class RedisBackend(UnorderedBackend):
             except NotExecutedError as error:
                 replies[address] = [error] * len(commands)
             else:
-                connection.send_pipeline(commands)
+                connection.send_pipeline(commands, asks_role=pool.asks_role)
                 awaiting_replies[pool] = connection
 
         # Receive only once everything has been sent, so that the servers work in parallel.
@@ -438,6 +449,7 @@ class RedisBackend(UnorderedBackend):
             raise self._ping_error(error) from None
 
         self.evicts = any(report.evicts for report in reports)
+        self._lacked_file = any(report.lacks_file for report in reports)
         if self._is_declared_durable:
             self.volatility = ""
         else:
@@ -456,11 +468,18 @@ class RedisBackend(UnorderedBackend):
         """Refresh the slot map, and report on each primary. Raise if one of them is unusable."""
         reports = []
         for address in self._discover():
+            self._pool_of(address).asks_role = self._may_be_writable_as_replica(address)
             if checks_permissions:
                 self._check_permissions(address)
             _require_primary(self._ask(address, *self._role_check))
             reports.append(self._inspect(address))
         return reports
+
+    def _may_be_writable_as_replica(self, address: Address) -> bool:
+        if self._slots is not None:
+            return False  # In a cluster, every replica redirects the commands that have a key.
+        reply = self._ask(address, "CONFIG", "GET", "replica-read-only")
+        return bool(reply != [b"replica-read-only", b"yes"])
 
     def _ping_error(self, error: redis.RedisError) -> MicroosError:
         cause = error.cause if isinstance(error, NotExecutedError) else error
@@ -469,7 +488,10 @@ class RedisBackend(UnorderedBackend):
         if isinstance(cause, redis.AuthenticationError):
             remedy = "check the user name and the password in the URL"
         elif _is_rejection(cause):
-            remedy = f"the user's ACL must allow ~{self._prefix.decode()}* {ACL_COMMANDS}"
+            remedy = (
+                f"the user's ACL must allow ~{self._prefix.decode()}* {ACL_COMMANDS}, and "
+                "`rename-command` must leave those commands alone"
+            )
         elif isinstance(cause, redis.ResponseError) and _BAD_URL_TEXT.search(str(cause)):
             remedy = "check the URL and the server's configuration"
         else:
@@ -477,7 +499,7 @@ class RedisBackend(UnorderedBackend):
         return SettingsError([f"the server rejected this client ({error}); {remedy}"])
 
     def _check_permissions(self, address: Address) -> None:
-        """Raise unless the server's ACL allows every command that we use. This changes no data.
+        """Raise unless the server has and allows every command that we use. This changes no data.
 
         It doesn't matter which server has the key, because each checks its ACL before redirecting.
         """
@@ -497,10 +519,11 @@ class RedisBackend(UnorderedBackend):
             commands += [("ASKING",), ("GET", key)]  # ASKING applies to the next command.
 
         for reply in self._exchange({address: commands})[address]:
-            if isinstance(reply, NoPermissionError):
-                raise reply
-            # Other error responses, such as redirects, are expected. A failed connection is not.
-            if isinstance(reply, Exception) and not isinstance(reply, redis.ResponseError):
+            if isinstance(reply, redis.ResponseError):
+                # Other error responses, such as redirects, are expected.
+                if isinstance(reply, NoPermissionError) or "unknown command" in str(reply):
+                    raise reply
+            elif isinstance(reply, Exception):  # The connection has failed.
                 raise reply
 
     def _discover(self) -> list[Address]:
@@ -568,19 +591,30 @@ class RedisBackend(UnorderedBackend):
             host, port = address
             raise ReadOnlyError(f"{host}:{port} is a replica, not a primary")
 
-        # Only one problem is reported. Eviction has to come first, because it also sets `evicts`.
+        # After `CONFIG SET appendonly yes`, the server reports the file as enabled while it is
+        # still writing it, although a crash would lose everything. INFO shows that just like a
+        # routine rewrite, so we go by what the last ping found. Without one, a file that has
+        # been loaded or rewritten before has a base size.
+        is_enabled = info.get("aof_enabled") == "1"
+        is_writing = "1" in (info.get("aof_rewrite_in_progress"), info.get("aof_rewrite_scheduled"))
+        lacked_file = self._lacked_file
+        if lacked_file is None:
+            lacked_file = info.get("aof_base_size") == "0"
+        lacks_file = not is_enabled or (is_writing and lacked_file)
+
         has_memory_limit = info.get("maxmemory", "0") != "0"
-        if has_memory_limit and info.get("maxmemory_policy") != "noeviction":
-            return _PrimaryReport("it evicts keys; set `maxmemory-policy noeviction`", evicts=True)
-        if info.get("aof_enabled") != "1":
-            return _PrimaryReport(
-                "it has no append-only file; set `appendonly yes`, `appendfsync always`"
-            )
-        if _has_online_replica(info) or self._sentinels is not None:
-            return _PrimaryReport(
-                "it replicates asynchronously, so a failover can lose recent writes"
-            )
-        return _PrimaryReport(self._fsync_problem(address))
+        evicts = has_memory_limit and info.get("maxmemory_policy") != "noeviction"
+        if evicts:
+            problem = "it evicts keys; set `maxmemory-policy noeviction`"
+        elif not is_enabled:
+            problem = "it has no append-only file; set `appendonly yes`, `appendfsync always`"
+        elif lacks_file:
+            problem = "it is still writing its first append-only file; wait for that to finish"
+        elif _has_online_replica(info) or self._sentinels is not None:
+            problem = "it replicates asynchronously, so a failover can lose recent writes"
+        else:
+            problem = self._fsync_problem(address)
+        return _PrimaryReport(problem, evicts, lacks_file)
 
     def _fsync_problem(self, address: Address) -> str:
         """Return why a primary may not sync each write to disk, or an empty string if it does."""

@@ -3,7 +3,7 @@
 In a failover, a managed service moves a host name to the new primary, but open connections stay
 with the old one. What gives that away depends on what became of the old primary:
 
-    it is a replica now         it responds with READONLY, even to reads (see `redis.py`)
+    it is a replica now         it responds with READONLY (see `redis.py`), or says so when asked
     it is dead or silent        a connection fails or times out
     it is still a primary       only DNS knows, so each ping resolves the name again
 
@@ -103,6 +103,7 @@ class RedisConnection(redis.Connection):
         self.failure: Exception | None = None
         """The last pipeline's sign, if any, that this server may no longer be the primary."""
         self.is_retired = False
+        self._has_asked_role = False
 
     def _connect(self) -> Any:
         # redis-py dials `host`, which for TLS holds the name that the certificate must have.
@@ -121,20 +122,28 @@ class RedisConnection(redis.Connection):
         sock: Any = self._sock
         return not self.is_retired and sock is not None and not sock.is_readable()
 
-    def run_until(self, command: Command, deadline: float) -> Any:
+    def run_until(self, command: Command, deadline: float, *, asks_role: bool) -> Any:
         """Return the reply to a command, which may be an exception, by a `time.monotonic` time."""
         sock: Any = self._sock
         sock.deadline = deadline
-        self.send_pipeline([command])
+        self.send_pipeline([command], asks_role=asks_role)
         (reply,) = self.receive_pipeline(1)
         if self._sock is not None:  # After a failure, redis-py has closed it.
             sock.deadline = None
             sock.settimeout(self.socket_timeout)
         return reply
 
-    def send_pipeline(self, commands: Sequence[Command]) -> None:
-        """Send commands. If that fails, `receive_pipeline` reports it."""
+    def send_pipeline(self, commands: Sequence[Command], *, asks_role: bool = False) -> None:
+        """Send commands. If that fails, `receive_pipeline` reports it.
+
+        Args:
+            asks_role: Whether their results only count if the server is a primary afterwards.
+                No ACL can deny HELLO, which tells.
+        """
         self.failure = None
+        self._has_asked_role = asks_role
+        if asks_role:
+            commands = [*commands, (b"HELLO",)]
         try:
             self.send_packed_command([_pack(commands)], check_health=False)  # type: ignore[no-untyped-call]
         except redis.RedisError as error:
@@ -142,6 +151,17 @@ class RedisConnection(redis.Connection):
 
     def receive_pipeline(self, count: int) -> list[Any]:
         """Return a reply or an exception for each command."""
+        if not self._has_asked_role:
+            return self._receive(count)
+        *replies, hello = self._receive(count + 1)
+        if isinstance(hello, list) and b"replica" in hello:
+            # This isn't a `ReadOnlyError`, which would say that a write had no effect.
+            self.failure = redis.RedisError("the server is a replica, not a primary")
+        elif isinstance(hello, list | redis.ResponseError):  # A proxy may not know HELLO.
+            return replies
+        return [each if isinstance(each, Exception) else self.failure for each in replies]
+
+    def _receive(self, count: int) -> list[Any]:
         if self.failure is not None:
             return [self.failure] * count
         replies: list[Any] = []
@@ -215,6 +235,13 @@ class RedisPool:
         self._open: set[RedisConnection] = set()
         self._idle: deque[RedisConnection] = deque()
         """Used in turn, so that the pings keep firewalls from forgetting any of them."""
+        self.asks_role = False
+        """Whether to make sure that the server is a primary, in case it is writable as a replica.
+
+        We ask after connecting, and at the end of each pipeline, which takes no extra round trip,
+        but about 50 µs to parse. The writes of the pipeline that finds out are uncertain, and later
+        ones aren't sent.
+        """
         self._has_connected = False
         self._is_closed = False
         self._next_ping: float | None = None
@@ -233,6 +260,11 @@ class RedisPool:
         connection = self.create_connection()
         try:
             connection.connect()  # type: ignore[no-untyped-call]
+            if self.asks_role:
+                connection.send_pipeline([], asks_role=True)
+                connection.receive_pipeline(0)
+                if connection.failure is not None:
+                    raise connection.failure
         except (redis.RedisError, OSError) as error:
             connection.disconnect()  # type: ignore[no-untyped-call]
             # The other connections stay, because a server at its `maxclients` still serves them.
@@ -252,7 +284,7 @@ class RedisPool:
     def run(self, commands: Sequence[Command]) -> list[Any]:
         """Return a reply or an exception for each command, or raise `NotExecutedError`."""
         connection = self.acquire()
-        connection.send_pipeline(commands)
+        connection.send_pipeline(commands, asks_role=self.asks_role)
         replies = connection.receive_pipeline(len(commands))
         self.release(connection)
         return replies
@@ -272,7 +304,8 @@ class RedisPool:
             raise BlockingIOError
         patience = self._options["socket_timeout"]
         try:
-            reply = connection.run_until(command, time.monotonic() + min(timeout, patience))
+            deadline = time.monotonic() + min(timeout, patience)
+            reply = connection.run_until(command, deadline, asks_role=self.asks_role)
             # One impatient caller says nothing about the server, so skip `release`, which would
             # retire the other connections too.
             if timeout < patience and isinstance(reply, redis.TimeoutError):
