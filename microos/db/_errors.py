@@ -14,6 +14,10 @@ class UncertainWriteError(Exception):
     """A record may have been changed. After any other failure, it is safe to try again."""
 
 
+class UnsupportedSettingError(Exception):
+    """The server has a setting that we can't work with. The message says what to change."""
+
+
 def translate(
     error: Exception,
     kind: type[MicroosError] | None,
@@ -42,10 +46,12 @@ def translate(
         # The backend doesn't know this exception, so its type is part of the explanation.
         return connection_error(where, f"{type(error).__name__}: {problem}")
     elif kind is UnauthorizedError:
-        text = (
-            f"{where}: {problem}; check the user, the password, the database name and the TLS "
-            f"options in {argument}"
-        )
+        text = f"{where}: {problem}"
+        if not isinstance(error, UnsupportedSettingError):
+            text += (
+                "; check the user, the password, the database name and the TLS options in "
+                f"{argument}"
+            )
         if is_check:
             return RejectedError(text)  # The URL is at fault, so startup must fail, not wait.
         # A request may yet succeed on another node, or after the password has been updated.

@@ -12,6 +12,8 @@ A read-only server counts as down, even for reads. It may be a demoted primary, 
 would fail conditional writes with a `ConflictError`, and whose outbox would be relayed over and
 over. New connections to it are refused. The pool is dropped as soon as a write or a health check
 finds its server read-only, so that the host name is resolved again and leads to the new primary.
+On PostgreSQL, every transaction checks that as well, and follows the rules for synchronous standbys
+in `_base/failures/postgresql_commits.py`.
 """
 
 from __future__ import annotations
@@ -24,8 +26,10 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from inspect import signature
 from typing import Any
 
+from microos._base.failures import postgresql_commits as commits
 from microos._base.failures.engine_errors import is_rejected_login
 from microos._base.python.extras import missing_extra
+from microos.db._errors import UnsupportedSettingError
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -57,6 +61,9 @@ Without this timeout, a suspended or partitioned node would keep its database lo
 writers.
 """
 
+STANDBY_TIMEOUT = 2
+"""Seconds to wait for PostgreSQL's synchronous standbys to confirm what others have committed."""
+
 SILENCE_TIMEOUT = 40
 """Seconds without a response after which a connection is closed."""
 
@@ -66,10 +73,14 @@ CONNECTION_MAX_AGE = 200
 DRIVERS = {"sqlite": "pysqlite", "postgresql": "psycopg", "mysql": "pymysql"}
 ALIASES = {"postgres": "postgresql", "mariadb": "mysql"}
 
-POSTGRESQL_STATEMENT_TIMEOUT = f"SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'"
 POSTGRESQL_BEGIN = (
-    f"BEGIN; {POSTGRESQL_STATEMENT_TIMEOUT}; "
-    f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s'"
+    f"BEGIN {commits.ISOLATION}; SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'; "
+    f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s'; "
+    f"SELECT {commits.SERVER_STATE}, {commits.WAIT_FOR_STANDBYS}, {commits.SHOW_WARNINGS}"
+)
+POSTGRESQL_BEFORE_QUERY = (
+    f"SET LOCAL TRANSACTION {commits.ISOLATION}; "
+    f"SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'; SELECT {commits.SERVER_STATE}"
 )
 
 # MySQL ignores `/*M! … */` comments, and MariaDB ignores the `/*!800xx … */` comments used here.
@@ -85,8 +96,10 @@ MYSQL_SESSION = (
     f", wait_timeout = {SILENCE_TIMEOUT} */",
 )
 
+# MariaDB's time limit would end a commit's wait for a semisynchronous replica, without an error.
+MYSQL_COMMIT = "/*M! SET STATEMENT max_statement_time = 0 FOR */ COMMIT"
+
 READ_ONLY_FLAGS = {
-    "postgresql": "SHOW transaction_read_only",
     "mysql": "SELECT @@read_only, @@innodb_read_only",  # Aurora's replicas set only the second.
 }
 
@@ -125,8 +138,18 @@ MISCONFIGURED = {
 }
 """The URL is at fault."""
 
-NOT_COMMITTED = {"SQLITE_BUSY", "SQLITE_FULL"}
-"""The only failures of a commit that are definite. After a failed fsync, it may yet be on disk."""
+NOT_COMMITTED = {
+    1213,  # ER_LOCK_DEADLOCK, which is how Galera reports a conflict with another node
+    1290,  # ER_OPTION_PREVENTS_STATEMENT, from a server that has turned read-only meanwhile
+    3101,  # ER_TRANSACTION_ROLLBACK_DURING_COMMIT, from Group Replication
+    "SQLITE_BUSY",
+    "SQLITE_FULL",
+}
+"""The failures of a commit that are definite, besides those of `commits.is_rollback`."""
+
+
+class _ReadOnlyServerError(ConnectionError):
+    """An open connection has turned out to lead to a server that isn't the primary."""
 
 
 class _UncertainCommitError(Exception):
@@ -162,6 +185,7 @@ class SQLConnections:
         else:
             self._write_lock = nullcontext()
 
+        self._confirmation = commits.StandbyConfirmation()
         self._local_role = _local_role(self.url)
         driver_url, self._options = _connect_arguments(self.url)
         self.sqlalchemy_engine = self._create_sqlalchemy_engine(driver_url, size)
@@ -176,6 +200,9 @@ class SQLConnections:
         sa.event.listen(self.sqlalchemy_engine, "connect", self._configure)
         if self.kind != "sqlite":
             sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_open)
+        # A lost connection may have been waiting for a standby, or be the sign of a restart.
+        doubt = self._confirmation.doubt
+        sa.event.listen(self.sqlalchemy_engine, "invalidate", lambda *_: doubt())
 
     def _create_sqlalchemy_engine(self, url: sa.URL, size: int) -> sa.Engine:
         try:
@@ -237,13 +264,19 @@ class SQLConnections:
         """Leave a server that has been demoted, which reads alone would never notice."""
         if not self.needs_primary:
             return
+        if self.kind == "postgresql":
+            with self.connect():  # Every transaction begins with that check.
+                return
         with self.connect(is_raw=True) as connection:
             if self._is_read_only(connection):
                 self.sqlalchemy_engine.dispose()
                 raise self.driver.OperationalError("the server is read-only")
 
-    def _configure(self, connection: Any, _: object) -> None:
+    def _configure(self, connection: Any, record: Any) -> None:
         """Set up the session of a driver's connection that has just been opened."""
+        monitor = record.info["wait_monitor"] = commits.CommitWaitMonitor()
+        if self.kind == "postgresql":
+            connection.add_notice_handler(monitor.handle_notice)
         with closing(connection.cursor()) as cursor:
             if self.kind == "sqlite":
                 if self._enables_wal:  # In WAL mode, writers never block readers.
@@ -279,11 +312,11 @@ class SQLConnections:
             connection = pool.connect() if is_raw else self.sqlalchemy_engine.connect()
             with closing(connection):
                 if self.kind == "postgresql" and isinstance(connection, sa.Connection):
-                    connection.exec_driver_sql(POSTGRESQL_BEGIN + self._local_role)
+                    self._begin_on_postgresql(connection)
                 yield connection
-        except (sa.exc.DBAPIError, self.driver.Error) as error:
+        except (sa.exc.DBAPIError, self.driver.Error, _ReadOnlyServerError) as error:
             cause = getattr(error, "orig", None) or error  # The wrapper quotes the parameters.
-            if _code_of(cause) in DEMOTED:
+            if isinstance(cause, _ReadOnlyServerError) or _code_of(cause) in DEMOTED:
                 self.sqlalchemy_engine.dispose()
             raise cause from None
         finally:
@@ -292,20 +325,63 @@ class SQLConnections:
             if self._is_closed or pool is not self.sqlalchemy_engine.pool:
                 pool.dispose()
 
+    def _begin_on_postgresql(self, connection: sa.Connection) -> None:
+        """Begin a transaction on a primary whose standbys have all that it shows."""
+        connection.begin()  # In autocommit mode, this only makes `close` roll back.
+        raw: Any = connection.connection.dbapi_connection
+        try:
+            while True:
+                last_doubt = self._confirmation.last_doubt
+                with self.driver.ClientCursor(raw) as cursor:
+                    cursor.execute(POSTGRESQL_BEGIN + self._local_role, ())
+                    started_at = self._read_server_state(cursor)
+                if not self._confirmation.is_needed(started_at):
+                    return
+                _commit_confirmation(raw)
+                if connection.info["wait_monitor"].was_cancelled:
+                    raise ConnectionError(commits.UNCONFIRMED)
+                self._confirmation.record(started_at, last_doubt)
+        except (self.driver.Error, OSError) as error:
+            connection.invalidate()
+            if "transaction blocks not allowed" in str(error):
+                raise UnsupportedSettingError(
+                    "PgBouncer allows no transactions with `pool_mode = statement`; set "
+                    "`pool_mode = transaction` for this database or user"
+                ) from None
+            raise
+
+    def _read_server_state(self, cursor: Any) -> str:
+        """Check the first row of a cursor, which is `SERVER_STATE`, and return the start time."""
+        while cursor.pgresult.ntuples == 0:
+            cursor.nextset()
+        is_read_only, started_at, *_ = cursor.fetchone()
+        if not self.needs_primary:
+            return ""
+        if is_read_only == "on":
+            raise _ReadOnlyServerError(commits.READ_ONLY)
+        return str(started_at)
+
     def fetch(self, query: str, values: Sequence[Any]) -> list[Any]:
         """Return a query's rows in one round trip, without the CPU time that SQLAlchemy takes."""
-        with self.connect(is_raw=True) as connection:
-            if self.kind != "postgresql":
-                with closing(connection.cursor()) as cursor:
-                    cursor.execute(query, values)
-                    return list(cursor.fetchall())
-            # Statements that are sent together form a transaction. The server can't bind their
-            # parameters, so psycopg does.
-            with self.driver.ClientCursor(connection.dbapi_connection) as cursor:
-                cursor.execute(f"{POSTGRESQL_STATEMENT_TIMEOUT}{self._local_role}; {query}", values)
-                while cursor.nextset():
-                    pass
+        if self.kind != "postgresql":
+            with self.connect(is_raw=True) as connection, closing(connection.cursor()) as cursor:
+                cursor.execute(query, values)
                 return list(cursor.fetchall())
+
+        # Statements that are sent together form a transaction. The server can't bind their
+        # parameters, so psycopg does.
+        statements = f"{POSTGRESQL_BEFORE_QUERY}{self._local_role}; {query}"
+        while True:
+            with (
+                self.connect(is_raw=True) as connection,
+                self.driver.ClientCursor(connection.dbapi_connection) as cursor,
+            ):
+                cursor.execute(statements, values)
+                if not self._confirmation.is_needed(self._read_server_state(cursor)):
+                    while cursor.nextset():
+                        pass
+                    return list(cursor.fetchall())
+            self.require_primary()  # This has the standbys confirm.
 
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
@@ -322,9 +398,13 @@ class SQLConnections:
                 connection.commit()
             except sa.exc.DBAPIError as error:
                 connection.invalidate()  # The transaction may still be open.
-                if _code_of(error.orig) in NOT_COMMITTED:
+                code = _code_of(error.orig)
+                if code in NOT_COMMITTED or (isinstance(code, str) and commits.is_rollback(code)):
                     raise
                 raise _UncertainCommitError(str(error.orig)) from error.orig
+            if connection.info["wait_monitor"].was_cancelled:
+                connection.invalidate()
+                raise _UncertainCommitError(commits.WAIT_CANCELLED)
 
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
@@ -349,7 +429,7 @@ class SQLConnections:
 
     def _is_misconfigured(self, error: Exception) -> bool:
         """Return whether the URL is at fault for an error."""
-        if _code_of(error) in MISCONFIGURED:
+        if isinstance(error, UnsupportedSettingError) or _code_of(error) in MISCONFIGURED:
             return True
         if isinstance(error, FileNotFoundError):  # A file for TLS is missing.
             return True
@@ -366,6 +446,24 @@ class SQLConnections:
         """
         self._is_closed = True
         self.sqlalchemy_engine.pool.dispose()
+
+
+def _commit_confirmation(connection: Any) -> None:
+    """End a psycopg connection's transaction with `CONFIRM`. Its cursors can't time out."""
+    libpq = connection.pgconn
+    statements = f"SET LOCAL lock_timeout = '{STANDBY_TIMEOUT / 2}s'; {commits.CONFIRM}; COMMIT"
+    libpq.send_query(statements.encode())
+    poll = select.poll()
+    poll.register(libpq.socket, select.POLLIN)
+    while True:
+        while libpq.is_busy():
+            if not poll.poll(STANDBY_TIMEOUT * 1000):
+                raise TimeoutError(commits.UNCONFIRMED)
+            libpq.consume_input()
+        if (reply := libpq.get_result()) is None:
+            return
+        if problem := reply.error_message.decode(errors="replace"):
+            raise ConnectionError(f"{commits.UNCONFIRMED} ({problem.splitlines()[0]})")
 
 
 def _code_of(error: BaseException | None) -> str | int | None:
@@ -453,6 +551,7 @@ def _postgresql_arguments(url: sa.URL) -> tuple[sa.URL, dict[str, Any]]:
         "keepalives_idle": "10",
         "keepalives_interval": "10",
         **url.query,
+        "client_encoding": "UTF8",
     }
     query.pop("assume_role", None)  # See `_local_role`.
     # The URL may have been written for asyncpg, which has two options that psycopg doesn't know.

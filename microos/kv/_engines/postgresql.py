@@ -355,7 +355,7 @@ class PostgreSQLBackend(OrderedBackend):
     # Transactions.
 
     def _query(self, statement: PipelineStatement) -> list[list[Any]]:
-        (reply,) = self._pool.transaction([statement], self._timeout / 2)
+        reply = self._pool.query(statement)
         columns = range(reply.nfields)
         return [[reply.get_value(row, each) for each in columns] for row in range(reply.ntuples)]
 

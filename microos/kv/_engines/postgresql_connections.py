@@ -6,6 +6,10 @@ may therefore run each one in another session.
 This module uses psycopg's binding of libpq instead of its cursors, which can't stop waiting for a
 frozen server, and don't tell which statement of a pipeline has failed.
 
+We never cancel a statement. That would commit a write without its standby, as
+`_base/failures/postgresql_commits.py` explains, and a cancel request that times out crashes
+PgBouncer 1.18. The server's own timeouts end the statements that we have abandoned.
+
 Source: the PostgreSQL manual, "Pipeline Mode".
 """
 
@@ -14,7 +18,7 @@ from __future__ import annotations
 import select
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from math import ceil
 from threading import Lock
 from typing import Any, NamedTuple
 
@@ -22,24 +26,28 @@ import psycopg
 from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
 from psycopg.pq.abc import PGresult
 
+from microos._base.failures import postgresql_commits as commits
+
 CONNECTION_MAX_AGE = 60.0
 """Seconds after which a connection is closed. This shrinks the pool after a burst, and leaves a
 server that the host name no longer leads to.
 """
 
-# At a stricter level, which may be the database's default, concurrent writes of a key would fail.
-BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
-
-CONFIGURE = """
-SELECT current_setting('transaction_read_only'), set_config('lock_timeout', $1::text, true),
-    CASE WHEN $2 AND current_setting('synchronous_commit') = 'off'
-    THEN set_config('synchronous_commit', 'on', true) END,
+CONFIGURE = f"""
+SELECT {commits.SERVER_STATE}, {commits.SHOW_WARNINGS},
+    set_config('lock_timeout', $1::text, true), set_config('statement_timeout', $2::text, true),
+    CASE WHEN $3 THEN {commits.WAIT_FOR_STANDBYS} END,
     set_config('enable_sort', 'off', true), set_config('enable_seqscan', 'off', true)
 """
-"""Follows `BEGIN`. $1 is the lock timeout in milliseconds, and $2 whether a write is durable.
+"""Follows `BEGIN`. $1 and $2 are in milliseconds, and $3 is whether a write is durable.
 
 All our statements have an index. But until a new bucket has been analyzed, the planner takes it
 for small, and would read and sort all of its keys for each page of a scan.
+"""
+
+WAIT_EVEN_IF_UNCHANGED = f"SELECT {commits.WRITE_TO_LOG} WHERE txid_current_if_assigned() IS NULL"
+"""Ends a durable write. A delete may find nothing to do because of an earlier attempt that the
+standbys lack, and must not succeed before they have that one.
 """
 
 # The OIDs of the parameters' types, from `pg_type`.
@@ -81,6 +89,8 @@ class _PostgreSQLConnection:
         self._libpq.enter_pipeline_mode()
         self._timeout = timeout
         self._opened_at = time.monotonic()
+        self.wait_monitor = commits.CommitWaitMonitor()
+        self._connection.add_notice_handler(self.wait_monitor.handle_notice)
 
         # A pooler accepts connections even while its server is down. If writes were the first to
         # find out, all of them would be uncertain for as long as the outage lasts.
@@ -96,9 +106,8 @@ class _PostgreSQLConnection:
     def age(self) -> float:
         return time.monotonic() - self._opened_at
 
-    def was_closed_by_server(self) -> bool:
-        """Return whether an idle connection is dead, so that a write on it would be uncertain."""
-        # A server only writes to an idle connection in order to close it.
+    def has_input(self) -> bool:
+        """Return whether the server has sent something, or closed the connection."""
         return self._is_ready(select.POLLIN, 0.0)
 
     def exchange(self, statements: list[PipelineStatement]) -> list[PGresult]:
@@ -140,11 +149,6 @@ class _PostgreSQLConnection:
 
     def _receive(self, events: int) -> None:
         if not self._is_ready(events, self._timeout):
-            # The server doesn't notice a closed connection while a commit waits for a synchronous
-            # standby, so sessions would pile up. Before libpq 17, cancelling could hang as well.
-            if psycopg.capabilities.has_cancel_safe():
-                with suppress(psycopg.Error):
-                    self._connection.cancel_safe(timeout=self._timeout / 4)
             raise TimeoutError(f"no response within {self._timeout:g} s")
         self._libpq.consume_input()
 
@@ -179,46 +183,122 @@ class PostgreSQLPool:
         self._lock = Lock()
         self._idle: list[_PostgreSQLConnection] = []
         self._is_closed = False
+        self._started_at = ""
+        """The server's start time if it has synchronous standbys, as of the last transaction."""
+        self._confirmation = commits.StandbyConfirmation()
+        self._stalled: list[_PostgreSQLConnection] = []
+        """The connections of writes that have timed out, perhaps while waiting for a standby.
+
+        As long as such a connection stays silent, its write is invisible, and reads can go on.
+        """
+
+    def query(self, statement: PipelineStatement) -> PGresult:
+        """Run a statement that only reads, and return a reply that a failover won't take back."""
+        started_at, (reply,) = self._run([statement], self._timeout / 2, is_write=False)
+        self._check_stalled()
+        if self._confirmation.is_needed(started_at) and self._confirm() != started_at:
+            raise PipelineError("the server has changed during the read")
+        return reply
 
     def transaction(
         self, statements: list[PipelineStatement], lock_timeout: float, *, is_durable: bool = False
     ) -> list[PGresult]:
         """Run and commit statements on the primary, in one round trip, and return their replies."""
-        parameters = pack_bigint(max(1, round(lock_timeout * 1000))), bytes([is_durable])
+        self._check_stalled()
+        started_at = self._started_at
+        # If a standby is missing, every further write would leave another session waiting for it.
+        if self._stalled or self._confirmation.is_needed(started_at):
+            started_at = self._confirm()
+        closing = [PipelineStatement(WAIT_EVEN_IF_UNCHANGED)] if is_durable and started_at else []
+        _, replies = self._run(statements, lock_timeout, closing, is_durable=is_durable)
+        return replies
+
+    def _confirm(self) -> str:
+        """Wait until the standbys have all commits so far, and return the server's start time."""
+        stalled, last_doubt = [*self._stalled], self._confirmation.last_doubt
+        statements = [PipelineStatement(commits.CONFIRM)]
+        try:
+            started_at, _ = self._run(statements, self._timeout / 4, is_durable=True)
+        except PipelineError as error:
+            # Whatever became of this transaction, the caller's has changed nothing.
+            if error.code == commits.LOCK_NOT_AVAILABLE or error.is_uncertain:
+                raise PipelineError(f"{commits.UNCONFIRMED} ({error})") from None
+            raise PipelineError(error, error.code) from None
+        self._confirmation.record(started_at, last_doubt)
+        with self._lock:
+            self._close_stalled(stalled)
+        return started_at
+
+    def _check_stalled(self) -> None:
+        """Notice the stalled writes that have ended, possibly without their standby."""
+        with self._lock:
+            if ended := [each for each in self._stalled if each.has_input()]:
+                self._confirmation.doubt()
+                self._close_stalled(ended)
+
+    def _close_stalled(self, connections: list[_PostgreSQLConnection]) -> None:
+        for connection in [each for each in self._stalled if each in connections]:
+            self._stalled.remove(connection)
+            connection.close()
+
+    def _run(
+        self,
+        statements: list[PipelineStatement],
+        lock_timeout: float,
+        closing: Sequence[PipelineStatement] = (),
+        *,
+        is_write: bool = True,
+        is_durable: bool = False,
+    ) -> tuple[str, list[PGresult]]:
+        """Run a transaction, and return the server's start time and the replies to `statements`."""
+        timeouts = [pack_bigint(ceil(each * 1000)) for each in (lock_timeout, self._timeout)]
         opening = [
-            PipelineStatement(BEGIN),
-            PipelineStatement(CONFIGURE, (BIGINT, BOOL), parameters),
+            PipelineStatement(f"BEGIN {commits.ISOLATION}"),
+            PipelineStatement(CONFIGURE, (BIGINT, BIGINT, BOOL), [*timeouts, bytes([is_durable])]),
         ]
-        pipeline = [*opening, *statements, PipelineStatement("COMMIT")]
+        pipeline = [*opening, *statements, *closing, PipelineStatement("COMMIT")]
+        start, end, commit = len(opening), len(opening) + len(statements), len(pipeline) - 1
 
         connection = self._acquire()
         try:
             replies = connection.exchange(pipeline)
         except (psycopg.Error, OSError) as error:
-            self._abandon(connection)
+            if isinstance(error, TimeoutError) and is_write and self._started_at:
+                self._set_aside(connection)
+            else:
+                self._abandon(connection)
             raise PipelineError(error, is_uncertain=True) from None
+        if connection.wait_monitor.was_cancelled:
+            self._abandon(connection)
+            raise PipelineError(commits.WAIT_CANCELLED, is_uncertain=True)
 
-        statuses = [reply.status for reply in replies]
-        if ExecStatus.FATAL_ERROR not in statuses:
+        failures = [i for i, each in enumerate(replies) if each.status == ExecStatus.FATAL_ERROR]
+        if not failures or failures[0] > commit:
             # A demoted primary would go on serving reads, with stale values.
             if replies[1].get_value(0, 0) == b"on":
                 self._abandon(connection)
-                raise PipelineError("the server is read-only", _READ_ONLY)
-            self._release(connection)
-            return replies[len(opening) : -1]
+                raise PipelineError(commits.READ_ONLY, _READ_ONLY)
+            started_at = self._started_at = (replies[1].get_value(0, 1) or b"").decode()
+            # A session that is told to end during a commit confirms it first, and then says so.
+            if failures:
+                self._abandon(connection)
+            else:
+                self._release(connection)
+            return started_at, replies[start:end]
 
-        position = statuses.index(ExecStatus.FATAL_ERROR)
+        position = failures[0]
         failure = replies[position]
         code = (failure.error_field(DiagnosticField.SQLSTATE) or b"").decode()
         message = failure.error_field(DiagnosticField.MESSAGE_PRIMARY) or failure.error_message
-        # The server skips everything after an error, including COMMIT. But an error without a code
-        # is libpq's, and one of class 08 may be a pooler's, and neither knows what the server did.
-        is_uncertain = position >= len(pipeline) - 1 or code[:2] in ("", "08")
+        # The server skips everything after an error, including COMMIT. But neither libpq nor a
+        # pooler knows what the server did. Their errors name no source file, or are of class 08.
+        is_from_server = failure.error_field(DiagnosticField.SOURCE_FILE) and code[:2] != "08"
+        is_uncertain = not is_from_server or (position == commit and not commits.is_rollback(code))
         if is_uncertain or code == _READ_ONLY or not connection.roll_back():
             self._abandon(connection)
         else:
             self._release(connection)
-        index = None if is_uncertain or position < len(opening) else position - len(opening)
+        index = position - start if start <= position < end and not is_uncertain else None
         text = message.decode(errors="replace")
         raise PipelineError(text, code, index, is_uncertain=is_uncertain)
 
@@ -228,7 +308,11 @@ class PostgreSQLPool:
                 if not self._idle:
                     break
                 connection = self._idle.pop()
-            if connection.age < CONNECTION_MAX_AGE and not connection.was_closed_by_server():
+            # A server only writes to an idle connection in order to close it. If we went on to use
+            # that one, a write would be uncertain.
+            if connection.has_input():
+                self._confirmation.doubt()
+            elif connection.age < CONNECTION_MAX_AGE:
                 return connection
             connection.close()
         try:
@@ -240,10 +324,18 @@ class PostgreSQLPool:
         with self._lock:
             self._idle.append(connection)
         if self._is_closed:
-            self.close_idle()
+            self.close()
+
+    def _set_aside(self, connection: _PostgreSQLConnection) -> None:
+        with self._lock:
+            self._stalled.append(connection)
+        self.close_idle()  # The server may be gone instead.
+        if self._is_closed:
+            self.close()
 
     def _abandon(self, connection: _PostgreSQLConnection) -> None:
         """Close a connection whose server has failed, and the others that lead there."""
+        self._confirmation.doubt()
         connection.close()
         self.close_idle()
 
@@ -257,6 +349,8 @@ class PostgreSQLPool:
         """Close the idle connections now, and the others when they are released."""
         self._is_closed = True
         self.close_idle()
+        with self._lock:
+            self._close_stalled(self._stalled)
 
 
 def pack_bigint(number: int) -> bytes:

@@ -23,7 +23,6 @@ from microos.errors import (
     RejectedError,
     SettingsError,
     UnavailableError,
-    UncertainError,
 )
 from microos.kv._engines.backend import BackendWrite
 from microos.kv._engines.client import open_bucket_backend
@@ -311,16 +310,6 @@ def test_a_batch_whose_session_is_terminated_is_known_to_have_failed(
         sql(database, f"SELECT pg_terminate_backend({pid})")
         assert [*map(type, results.result())] == [UnavailableError] * 2
     assert backend.execute([b"a", b"b"]) == [None, None]
-
-
-def test_a_commit_that_hangs_is_uncertain_and_leaves_no_session_behind() -> None:
-    with running("postgresql", "--synchronous-standby-names=absent") as server:
-        with closing(backend_of(f"{server.url}?options=-csynchronous_commit%3Dlocal")) as backend:
-            backend.ping()
-        with closing(backend_of(server.url, timeout=1.0)) as backend:
-            assert isinstance(backend.execute([incr(b"k")])[0], UncertainError)
-        waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-        eventually(lambda: sql(server.url, waiting) == 0, "the session has ended")
 
 
 # Poolers and failovers.
