@@ -246,7 +246,15 @@ async def _encode(
     cluster_id = kernel.local.cluster_id.hex()
     taken_at = kernel.runtime.clock.wall()
     header = BackupHeader(
-        epoch, len(chunks), FORMAT, cluster_id, lacks, copied.missing, complete_until, taken_at
+        epoch,
+        len(chunks),
+        FORMAT,
+        cluster_id,
+        lacks,
+        copied.missing,
+        complete_until,
+        taken_at,
+        tuple(copied.gaps),
     )
     nonce = b"" if kernel.keyring is None else kernel.runtime.entropy(12)
     # Encoding and encrypting a large backup would block the event loop.

@@ -23,6 +23,7 @@ from microos.auth._state_machine import AuthStateMachine
 from microos.config._state_machine import ConfigStateMachine
 from microos.discovery._state_machine import RegistryStateMachine
 from microos.event._groups.state_machine import GroupStateMachine
+from microos.event._log.closed import ClosedChunk
 from microos.event._log.state_machine import EventStateMachine
 from microos.kv._durable.state_machine import DurableNames, DurableStateMachine
 from microos.raft.entry import SnapshotMark
@@ -86,6 +87,8 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     """The Unix time up to which it has all dead letters, or 0 if unknown, as in format 6."""
     taken_at: Annotated[float, msgspec.Meta(ge=0, lt=1e11)] = 0.0
     """The Unix time at which it was taken, or 0 in format 6 and earlier."""
+    gaps: tuple[ClosedChunk, ...] = ()
+    """The chunks that no node could supply. Each adds 1 to `missing` for the groups concerned."""
 
 
 class EventFile(msgspec.Struct, frozen=True, array_like=True):

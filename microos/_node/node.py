@@ -624,7 +624,7 @@ class Node(NodeHandle):
                 makes progress. Defaults to 30.
 
         Returns:
-            A description of each kind of data that the backup lacks, which is also logged. That
+            A description of each kind of data that wasn't restored, which is also logged. That
             includes Kafka's offsets, which aren't rewound. It is usually empty.
 
         Raises:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import trio
 
@@ -52,6 +52,7 @@ from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._restore import GROUP_TOPICS, LogChoice, LogComparison
+from microos.event._store import GAP
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.configuration import voters
 from microos.raft.entry import CommandStamp
@@ -105,14 +106,14 @@ async def preview(
         f"the data of the cluster {kernel.settings.cluster!r} that includes the node "
         f"{kernel.name!r} will be overwritten with {backup}",
         *(f"the backup lacks {each}" for each in plan.lacks),
-        *plan.warnings,
+        *(f"the restore loses {each}" for each in plan.losses),
     )
 
 
 async def restore(
     features: Features, data: bytes, *, allow_unauthenticated: bool, timeout: float
 ) -> tuple[str, ...]:
-    """Replace the cluster's data, and return what the backup lacks. See `Node.restore`."""
+    """Replace the cluster's data, and return what wasn't restored. See `Node.restore`."""
     kernel = features.kernel
     clock = kernel.runtime.clock
     deadline = clock.now() + timeout
@@ -129,14 +130,15 @@ async def restore(
             break
         except _SubscriptionsGrewError:
             deadline = restorer.deadline
-    if plan.lacks:
-        log_event(kernel.telemetry.emit, "warning", "node.restore_incomplete", lacks=plan.lacks)
+    lacks = (*plan.lacks, *plan.losses)
+    if lacks:
+        log_event(kernel.telemetry.emit, "warning", "node.restore_incomplete", lacks=lacks)
 
     # The restore has happened. Waiting for the election that follows it only spares the caller's
     # next request from doing so.
     with suppress(MicroosError):
         await kernel.log.barrier(timeout=deadline - clock.now())
-    return plan.lacks
+    return lacks
 
 
 class _Plan(NamedTuple):
@@ -150,7 +152,7 @@ class _Plan(NamedTuple):
     upload: bytes
     """The encoded `Replacement`."""
     lacks: tuple[str, ...]
-    warnings: tuple[str, ...]
+    losses: tuple[str, ...]
     """See `LogChoice`."""
     taken_at: float
     reading_time: float = 0.0
@@ -225,11 +227,22 @@ async def _choose_log(features: Features, file: BackupFile, *, timeout: float) -
         return LogChoice(keeps_log=False, lost=missing)
     position = 0
     while position < comparison.last:
-        with parts.read_timeout("restore", timeout):
-            page = await parts.store.read(position, GROUP_TOPICS, until=kernel.runtime.clock.now())
+        try:
+            with parts.read_timeout("restore", timeout):
+                now = kernel.runtime.clock.now()
+                page = await parts.store.read(position, GROUP_TOPICS, until=now)
+        except UnavailableError as error:
+            if error.reason != GAP:
+                raise
+            # The events after an unreadable file count too, or the backup's log would erase them.
+            position = cast(int, error.facts["last"])
+            continue
         await kernel.runtime.work(partial(comparison.add, page.events))
         position = page.position
-    return comparison.choose(missing)
+    choice: LogChoice = await kernel.runtime.work(
+        partial(comparison.choose, missing, file.header.gaps)
+    )
+    return choice
 
 
 def _begin_comparison(file: BackupFile) -> LogComparison:
@@ -274,6 +287,7 @@ def _adapt(
     (events,) = [copy for copy in copies if isinstance(copy, EventStateMachine)]
     keeps_log = choice.keeps_log
     if keeps_log:
+        lacks = ()  # The file only lacks events, and `choice` says which of them are lost.
         numbers = tuple([each for each in numbers if each != events.number])
 
     for copy in copies:
@@ -307,7 +321,7 @@ def _adapt(
     replacement = Replacement(epoch, mark.time, state.snapshot_only(numbers), files)
     upload = encode(replacement)
     return _Plan(
-        ends_epoch, subscriptions, numbers, upload, lacks, choice.warnings, file.header.taken_at
+        ends_epoch, subscriptions, numbers, upload, lacks, choice.losses, file.header.taken_at
     )
 
 

@@ -39,7 +39,9 @@ class CopiedEvents(msgspec.Struct):
     lacks: list[str] = []
     """Describes what should be included but isn't."""
     missing: dict[str, int] = {}
-    """For each group that needs some of that, how many events. An unreadable chunk counts as 1."""
+    """For each group that needs some of that, how many events. Each of the `gaps` counts as 1."""
+    gaps: list[ClosedChunk] = []
+    """The chunks that should be included, but that no node could supply."""
 
 
 async def copy_events(
@@ -103,7 +105,7 @@ async def copy_events(
         )
     if scan.removed:
         events.thin_copy(scan.closed, scan.open, scan.removed)
-    return CopiedEvents(scan.files, lacks, dict(missing))
+    return CopiedEvents(scan.files, lacks, dict(missing), gaps)
 
 
 def _may_need(hold: Hold, closed: ClosedChunk) -> bool:

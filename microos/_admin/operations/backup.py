@@ -148,6 +148,6 @@ async def restore(
     )
     peerings = features_of(node).peering.state_machine.peerings.values()
     paused = [each for each in peerings if each.is_paused]
-    notices = [f"not restored: the backup lacks {each}" for each in lacks]
+    notices = [f"not restored: {each}" for each in lacks]
     notices += [f"peering {each.name} is down: {each.why_paused()}" for each in paused]
     return Restored(notices)

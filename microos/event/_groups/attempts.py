@@ -84,7 +84,7 @@ class Attempt(BatchJob):
     """What the handler raised, with the message that a caller would receive."""
     has_timed_out = False
     refused_topic = ""
-    """The topic that had no room for what the handler or its callee published, if that ended it."""
+    """The topic that a full share stopped for the handler or its callee, if that ended it."""
     is_withdrawn = False
     """Whether the attempt was cancelled before it reached the handler, so that it doesn't count."""
 
@@ -225,8 +225,8 @@ class AttemptOutcomes(Protocol):
 
     def failed(self, stored: StoredEvent, error: MicroosError) -> None: ...
 
-    async def refused(self, stored: StoredEvent, error: MicroosError, topic: str) -> None:
-        """The handler has failed because a topic had no room."""
+    def refused(self, stored: StoredEvent, error: MicroosError, topic: str) -> None:
+        """The handler has failed because a full share has stopped a topic."""
 
     def not_started(self, stored: StoredEvent) -> None:
         """The attempt doesn't count toward the retry limit."""
@@ -398,7 +398,7 @@ class AttemptRunner:
         if never_started or self._leases.stopping.is_reached:
             self._outcomes.not_started(attempt.stored)
         elif attempt.refused_topic and not attempt.has_timed_out:
-            await self._outcomes.refused(attempt.stored, error, attempt.refused_topic)
+            self._outcomes.refused(attempt.stored, error, attempt.refused_topic)
         else:
             self._outcomes.failed(attempt.stored, error)
 

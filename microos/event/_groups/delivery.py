@@ -76,6 +76,13 @@ from microos.event._record import PARTITIONS, StoredEvent, decode_record
 
 __all__ = ["ConsumerCore", "DeadLetter", "EventDelivery"]
 
+UNCONFIRMED_REFUSALS_MAX = 5
+"""How many refusals in a row cost no attempt, although we never find the share full.
+
+The share may have just been freed, or our replica may lag. But if the handler goes on failing where
+we see room, as when it raises an old error again, only its attempts limit how often it is repeated.
+"""
+
 REDELIVERY_BACKOFF = Backoff(1.0, 60.0)
 
 NOT_STARTED_DELAY = 1.0
@@ -335,6 +342,17 @@ class ConsumerCore:
             permanent: If true, dead-letter the event immediately instead of retrying it.
         """
         partition, event = self._finish_with_error(stored, reason)
+        self._count_failure(partition, event, now, unix_time, permanent=permanent)
+
+    def _count_failure(
+        self,
+        partition: OwnedPartition,
+        event: PendingEvent,
+        now: float,
+        unix_time: float,
+        *,
+        permanent: bool = False,
+    ) -> None:
         event.undecodable_since = 0
         if permanent or event.attempts >= self._max_attempts:
             self._scheduler.add_dead_letter(event)
@@ -343,9 +361,28 @@ class ConsumerCore:
         event.retry_at = ceil(unix_time + delay)
         self._back_off(partition, event, until=now + delay)
 
-    def blocked(self, stored: StoredEvent, topic: str, now: float, reason: str = "") -> None:
-        """Let an event wait for room in a topic, without counting the attempt."""
+    def refused(
+        self, stored: StoredEvent, topic: str, reason: str, now: float, *, unix_time: float
+    ) -> None:
+        """Record that a full share has failed the handler, and let the event wait for room."""
         partition, event = self._finish_with_error(stored, reason)
+        event.unconfirmed_refusals += 1
+        if event.unconfirmed_refusals > UNCONFIRMED_REFUSALS_MAX:
+            self._count_failure(partition, event, now, unix_time)
+        else:
+            self._await_room(partition, event, topic, now)
+
+    def blocked(self, stored: StoredEvent, topic: str, now: float, *, is_seen: bool) -> None:
+        """Let an event go on waiting, because we have seen a full share or couldn't look."""
+        partition, event = self._finish_with_error(stored, "")
+        if is_seen:
+            event.unconfirmed_refusals = 0
+        self._await_room(partition, event, topic, now)
+
+    def _await_room(
+        self, partition: OwnedPartition, event: PendingEvent, topic: str, now: float
+    ) -> None:
+        """Look at the topic again later, without counting the attempt."""
         event.awaited_topic = topic
         event.undecodable_since = 0
         event.attempts -= 1

@@ -266,33 +266,30 @@ class Dispatcher:
     # We mustn't run the handler to find out whether the wait is over, because that would repeat
     # whatever it does before it publishes, such as sending mail, for as long as the share is full.
 
-    async def refused(self, stored: StoredEvent, error: MicroosError, topic: str) -> None:
+    def refused(self, stored: StoredEvent, error: MicroosError, topic: str) -> None:
         owner = self._owner
         # An operator's retry stands until an attempt has counted, and would repeat forever.
-        if not await self._is_stopped(topic) or stored.position in owner.interventions:
+        if stored.position in owner.interventions:
             self.failed(stored, error)
             return
         reason = shorten_error(str(error))
-        self._core.blocked(stored, topic, self._clock.now(), reason)
+        self._core.refused(stored, topic, reason, self._clock.now(), unix_time=self._clock.wall())
         owner.record_failure(stored, reason)
         owner.reschedule()
         self.dispatch()
 
     async def _look_for_room(self, _: trio.CancelScope, item: EventDelivery) -> None:
-        if await self._is_stopped(item.awaited_topic):
-            self._core.blocked(item.stored, item.awaited_topic, self._clock.now())
+        await trio.lowlevel.checkpoint()
+        topic = item.awaited_topic
+        shares = None
+        with suppress(MicroosError), self._clock.timeout(SHARES_TIMEOUT):
+            shares = (await self._store.status()).shares
+        if shares is None or full_group(shares, topic, group_tag(self._owner.declared.group)):
+            self._core.blocked(item.stored, topic, self._clock.now(), is_seen=shares is not None)
         else:
             self._core.not_started(item.stored, self._clock.now())
         self._owner.reschedule()
         self.dispatch()
-
-    async def _is_stopped(self, topic: str) -> bool:
-        """Return whether a full share keeps our handler from publishing to a topic, or might."""
-        await trio.lowlevel.checkpoint()
-        with suppress(MicroosError), self._clock.timeout(SHARES_TIMEOUT):
-            shares = (await self._store.status()).shares
-            return bool(full_group(shares, topic, group_tag(self._owner.declared.group)))
-        return True
 
     # Dead letters.
 

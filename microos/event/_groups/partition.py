@@ -65,6 +65,8 @@ class PendingEvent(msgspec.Struct, eq=False, gc=False):
     """The topic that a full share stops, if the handler has to publish there."""
     blocked_count: int = 0
     """How many times this consumer has found that topic stopped."""
+    unconfirmed_refusals: int = 0
+    """How many times a share has refused the handler since this consumer last saw it full."""
 
     # Crashes.
     crashes: int = 0

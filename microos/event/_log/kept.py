@@ -12,6 +12,9 @@ import msgspec
 from microos.event._log.provenance import Position
 from microos.event._topic import is_broker_topic, matches_any
 
+SHARE_FULL = "share"
+"""The reason with which the log rejects a command for a full share. Callers see `quota`."""
+
 
 class Share(msgspec.Struct, frozen=True, array_like=True):
     """How much of its room for expired events a group uses, if that is at least half."""

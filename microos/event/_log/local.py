@@ -448,7 +448,9 @@ class EventLog:
         )
         if may_be_on_disk or closed in self.chunk_store.assigned():
             raise UnavailableError(
-                f"no reachable node can read the events in {closed.file}; {GAP_ADVICE}", reason=GAP
+                f"no reachable node can read the events in {closed.file}; {GAP_ADVICE}",
+                reason=GAP,
+                last=closed.last,  # A reader that can do without them goes on from here.
             )
 
     def unavailable(self) -> list[ClosedChunk]:

@@ -23,6 +23,7 @@ from microos.event._log.commands import (
     RetentionResult,
     SetRetention,
 )
+from microos.event._log.kept import SHARE_FULL
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import decode_record
 from microos.rpc.messages import GROUP_BITS, GROUP_SHIFT
@@ -68,15 +69,15 @@ class EventPublisher:
             except LimitError as error:
                 handler = current_deadline.get()
                 cause = (handler.inherited_flags & GROUP_BITS) >> GROUP_SHIFT if handler else 0
-                if not (cause and error.reason == "quota") or now() >= deadline:
+                if not (cause and error.reason == SHARE_FULL) or now() >= deadline:
                     raise
             # A handler may pass some full shares. A command has one cause, so we can't batch this.
             (result,) = await self._commit([records], deadline - now(), None, cause)
             return result
         except LimitError as error:
-            if error.reason != "quota":
+            if error.reason != SHARE_FULL:
                 raise
-            # The requests of a batch may share the error, so each gets a copy with its own topic.
+            # A durable handler that fails with this fact waits for room. A peering drops it.
             topic = decode_record(records[0]).topic
             raise LimitError(str(error), reason="quota", refused_topic=topic) from None
         except UncertainError as error:

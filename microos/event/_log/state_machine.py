@@ -63,7 +63,7 @@ from microos.event._log.commands import (
     ThinChunks,
 )
 from microos.event._log.ids import IdWindow, IdWindowSnapshot
-from microos.event._log.kept import Share, full_group, share_advice
+from microos.event._log.kept import SHARE_FULL, Share, full_group, share_advice
 from microos.event._log.notifications import (
     ChunkExpired,
     ChunkRemoved,
@@ -412,7 +412,7 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
                 f"cannot publish to {topic!r}: consumer group {group!r} has filled its share of "
                 f"{self._full_shares[group].size} bytes with unhandled events and dead letters "
                 f"that it keeps beyond the retention policy; {share_advice(group)}",
-                reason="quota",
+                reason=SHARE_FULL,
             )
         thinned_count = bisect_right(self.closed, self.thinned or 0, key=_last_of)
         if self._expired_count - thinned_count > UNTHINNED_MAX:

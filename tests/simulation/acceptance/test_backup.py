@@ -118,8 +118,8 @@ def test_a_backup_whose_events_do_not_fit_has_everything_else(
 
         await redeploy(nodes, WORKER, books())
         await nodes.sleep(20.0)
-        assert await nodes[0].restore(caught.value.data) == caught.value.lacks
-        assert nodes.logged("node.restore_incomplete")
+        assert await nodes[0].restore(caught.value.data) == ()
+        assert not nodes.logged("node.restore_incomplete")
 
         # The offsets have gone back with the bucket, and this cluster still has the events.
         await nodes.sleep(40.0)
@@ -150,11 +150,11 @@ def test_a_backup_of_all_events_that_do_not_fit_has_those_that_a_group_needs(
 @pytest.mark.parametrize(
     ("fate", "welcomes", "lost", "warning"),
     [
-        ("disks lost", 1, (16, 0), "lacks the events"),
-        ("restored", 1, (16, 0), "lacks the events"),
-        ("others expired", 0, (0, 0), "lacks the events"),
-        ("handled and expired", 1, (0, 1), "need: 1 of the group 'mail'"),
-        ("handled and expired", 17, (16, 0), "cluster has: 16 of the group 'books'"),
+        ("disks lost", 1, (16, 0), "of the groups books"),
+        ("restored", 1, (16, 0), "of the groups books"),
+        ("others expired", 0, (0, 0), ""),
+        ("handled and expired", 1, (0, 1), "1 of the group 'mail'"),
+        ("handled and expired", 17, (16, 0), "16 of the group 'books'"),
     ],
 )
 def test_an_incomplete_backup_loses_as_little_as_it_can_and_reports_it(
@@ -204,8 +204,11 @@ def test_an_incomplete_backup_loses_as_little_as_it_can_and_reports_it(
         data = caught.value.data
         preview = await nodes.ask(0, "restore", data=data, is_last=True, is_preview=True)
         assert "will be overwritten with the backup of 20" in preview["notices"][0]
-        assert warning in preview["notices"][-1]
-        await nodes[WORKER].restore(data)
+        losses = await nodes[WORKER].restore(data)
+        for told in (preview["notices"][1:], losses):
+            assert warning in told[-1] if warning else not told
+            assert any("books" in each for each in told) == bool(lost[0])
+        assert bool(nodes.logged("node.restore_incomplete")) == bool(warning)
 
         groups = {each.name: each.lost for each in await nodes[0].events.groups()}
         assert (groups["books"], groups["mail"]) == lost

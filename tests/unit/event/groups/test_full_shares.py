@@ -41,8 +41,9 @@ async def fill_shares(cluster: Cluster, *topics: str) -> None:
         await cluster[0].events.topic(topic, str).publish("x" * 10_000)
     await cluster.sleep(30.0)
     for topic in topics:
-        with pytest.raises(LimitError):
+        with pytest.raises(LimitError) as caught:
             await cluster[0].events.topic(topic, str).publish("new")
+        assert caught.value.reason == "quota"
 
 
 def test_handlers_publish_past_the_shares_that_stop_their_own_topic() -> None:
@@ -200,3 +201,57 @@ def test_a_hold_ends_although_no_leader_lives_long(monkeypatch: pytest.MonkeyPat
         assert not group.is_holding
 
     run_cluster(scenario, 1, seeds=1, services=lambda _: [relay("forgotten", "paid", "z", [])])
+
+
+@pytest.mark.parametrize("is_freed", [True, False])
+def test_a_refusal_that_the_consumer_cannot_confirm_is_free_only_a_few_times(
+    is_freed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The consumer finds every topic free, as on a replica that lags.
+    monkeypatch.setattr("microos.event._groups.dispatcher.full_group", lambda *_: "")
+    mails: list[str] = []
+    billing = Service("billing")
+
+    @billing.on("payment", group="billing", durable=True, attempts=1)
+    async def confirm(value: str) -> None:
+        mails.append(value)
+        await microos.current_node().events.topic("paid", str).publish("follow-up")
+
+    async def scenario(cluster: Cluster) -> None:
+        mails.clear()
+        await fill_shares(cluster, "paid")
+        await redeploy(cluster, billing)
+        events = cluster[0].events
+
+        await events.topic("payment", str).publish("first")
+        await cluster.sleep(5.0)
+        if is_freed:
+            await events.delete_group("forgotten")
+        await cluster.sleep(100.0)
+
+        assert 1 < len(mails) <= 6
+        assert await events.failing("billing") == []
+        assert len(await events.dead_letters("billing")) == (0 if is_freed else 1)
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: [relay("forgotten", "paid", "z", [])])
+
+
+def test_a_topics_quota_uses_up_attempts_while_the_shares_are_unknown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def status(_: object) -> None:
+        raise microos.NoQuorumError("no member responded")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        events = cluster[0].events
+        await events.retention(quotas={"paid": 1})
+
+        with monkeypatch.context() as patch:
+            patch.setattr("microos.event._log.local.EventLog.status", status)
+            await events.topic("payment", str).publish("first")
+            await cluster.sleep(5.0)
+
+        assert len(await events.dead_letters("billing")) == 1
+
+    run_cluster(scenario, 1, seeds=1, services=lambda _: [relay("billing", "payment", "paid", [])])
