@@ -96,9 +96,6 @@ MYSQL_SESSION = (
     f", wait_timeout = {SILENCE_TIMEOUT} */",
 )
 
-# MariaDB's time limit would end a commit's wait for a semisynchronous replica, without an error.
-MYSQL_COMMIT = "/*M! SET STATEMENT max_statement_time = 0 FOR */ COMMIT"
-
 READ_ONLY_FLAGS = {
     "mysql": "SELECT @@read_only, @@innodb_read_only",  # Aurora's replicas set only the second.
 }
@@ -318,6 +315,11 @@ class SQLConnections:
             cause = getattr(error, "orig", None) or error  # The wrapper quotes the parameters.
             if isinstance(cause, _ReadOnlyServerError) or _code_of(cause) in DEMOTED:
                 self.sqlalchemy_engine.dispose()
+            if self.kind == "postgresql" and "transaction blocks not allowed" in str(cause):
+                cause = UnsupportedSettingError(
+                    "PgBouncer allows no transactions with `pool_mode = statement`; set "
+                    "`pool_mode = transaction` for this database or user"
+                )
             raise cause from None
         finally:
             # Disposing of a pool closes only its idle connections. If that happened while ours was
@@ -341,13 +343,8 @@ class SQLConnections:
                 if connection.info["wait_monitor"].was_cancelled:
                     raise ConnectionError(commits.UNCONFIRMED)
                 self._confirmation.record(started_at, last_doubt)
-        except (self.driver.Error, OSError) as error:
+        except (self.driver.Error, OSError):
             connection.invalidate()
-            if "transaction blocks not allowed" in str(error):
-                raise UnsupportedSettingError(
-                    "PgBouncer allows no transactions with `pool_mode = statement`; set "
-                    "`pool_mode = transaction` for this database or user"
-                ) from None
             raise
 
     def _read_server_state(self, cursor: Any) -> str:

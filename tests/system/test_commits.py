@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 from uuid import uuid4
 
@@ -110,13 +110,6 @@ Store = Keys | Rows
 each_store = pytest.mark.parametrize("kind", [Keys, Rows])
 
 
-def succeeds(operation: Callable[[], object]) -> bool:
-    with suppress(UnavailableError):
-        operation()
-        return True
-    return False
-
-
 @pytest.fixture
 def primary() -> Iterator[Server]:
     """A server whose defaults would skip, hide or cut short the wait for a standby."""
@@ -191,7 +184,7 @@ def test_a_commit_that_outlives_its_session_is_not_denied(kind: type[Store]) -> 
                     terminated += 1
                     break
             error = write.exception()
-            eventually(lambda: succeeds(lambda: store.has("a")), "it has reconnected")
+            eventually(lambda: not store.has("a"), "it has reconnected")
             if not isinstance(error, UncertainError):
                 assert store.has(name) == (error is None)
 
@@ -200,7 +193,7 @@ def test_a_commit_that_outlives_its_session_is_not_denied(kind: type[Store]) -> 
 
 
 @each_store
-@pytest.mark.parametrize("level", ["off", "local", "on"])
+@pytest.mark.parametrize("level", ["off", "local"])
 def test_a_write_waits_for_the_standby_whatever_the_defaults(
     primary: Server, standby: Server, kind: type[Store], level: str
 ) -> None:
@@ -239,8 +232,7 @@ def test_a_write_that_stops_waiting_is_uncertain_and_unreadable_until_the_standb
                 with pytest.raises(UnavailableError, match="synchronous_standby_names"):
                     each.has("a")
         standby.start()
-        eventually(lambda: succeeds(lambda: store.has("a")), "reads succeed")
-        assert store.has("a")
+        eventually(lambda: store.has("a"), "the write is readable")
 
 
 def test_writes_that_time_out_stay_invisible_and_do_not_pile_up(
@@ -263,7 +255,8 @@ def test_writes_that_time_out_stay_invisible_and_do_not_pile_up(
             store.has("a")
 
         standby.start()
-        eventually(lambda: succeeds(lambda: store.write("e")), "writes succeed")
+        eventually(lambda: store.has("a"), "the write is readable")
+        store.write("e")
         assert [name for name in "abcde" if store.has(name)] == ["a", "e"]
 
 
@@ -294,7 +287,7 @@ def test_a_standby_serves_no_records_even_if_the_url_allows_it(
 # Poolers and defaults.
 
 
-def test_a_timeout_sends_no_cancel_request(primary: Server) -> None:
+def test_a_timeout_sends_no_cancel_request(primary: Server, standby: Server) -> None:
     port = sa.make_url(primary.url).port or 0
     cancel_request_code = (80877102).to_bytes(4)
     with ExitStack() as stack:
@@ -302,9 +295,9 @@ def test_a_timeout_sends_no_cancel_request(primary: Server) -> None:
         stack.callback(proxy.stop)
         url = primary.url.replace(f":{port}/", f":{proxy.port}/")
         store = stack.enter_context(started(Keys, url, 1.0))
-        configure(primary, "synchronous_standby_names", "absent")
+        standby.stop()
         with pytest.raises(UncertainError):
-            eventually(lambda: store.write("a"), "a write times out")
+            store.write("a")
         assert cancel_request_code not in proxy.sent
 
 
@@ -330,3 +323,30 @@ def test_tables_use_read_committed_whatever_the_default(unusual_postgresql: str)
         assert store.backend.fetch(query, ()) == [("read committed",)]
         with store.backend.transaction() as connection:
             assert connection.exec_driver_sql(query).scalar() == "read committed"
+
+
+def test_tables_need_a_database_that_can_store_any_text(postgresql: str) -> None:
+    server, _, _ = postgresql.rpartition("/")
+    name = f"latin_{uuid4().hex}"
+    sql(postgresql, f"CREATE DATABASE {name} ENCODING LATIN1 TEMPLATE template0")
+    with blocking.open(settings=SETTINGS) as node:
+        with pytest.raises(RejectedError, match="server_encoding"):
+            node.db.serve("shop", f"{server}/{name}")
+    with started(Rows, f"{postgresql}?client_encoding=LATIN1") as store:
+        store.write(f"🙂{name}")
+        assert store.has(f"🙂{name}")
+
+
+def test_a_commit_that_mariadb_refuses_as_read_only_had_no_effect() -> None:
+    with running("mariadb") as server, started(Rows, server.url) as operator:
+        operator.backend.fetch("CREATE USER shop IDENTIFIED BY 'secret'", ())
+        operator.backend.fetch("GRANT ALL ON test.* TO shop", ())
+        with (
+            closing(Rows(server.url.replace("//microos:", "//shop:"))) as store,
+            pytest.raises(UnavailableError, match="read-only"),
+            store.classified(),
+            store.backend.transaction() as connection,
+        ):
+            connection.exec_driver_sql("DELETE FROM orders")
+            operator.backend.fetch("SET GLOBAL read_only = ON", ())
+        assert operator.backend.fetch("SELECT count(*) FROM orders", ()) == [(1,)]

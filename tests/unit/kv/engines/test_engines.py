@@ -47,12 +47,12 @@ from tests.unit.kv.engines.nodes import Load, admin, engine_client_of, opened, u
 pytestmark = pytest.mark.srv
 
 
-@pytest.fixture(params=[*(f"{name}_url" for name in CACHES), "postgresql"])
+@pytest.fixture(params=[*(f"{name}_url" for name in CACHES), "postgresql", "unusual_postgresql"])
 def url(request: pytest.FixtureRequest) -> str:
     return private(request.getfixturevalue(request.param))
 
 
-@pytest.fixture(params=["redis_url", "postgresql"])
+@pytest.fixture(params=["redis_url", "postgresql", "unusual_postgresql"])
 def durable_url(request: pytest.FixtureRequest) -> str:
     return private(request.getfixturevalue(request.param))
 
