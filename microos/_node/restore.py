@@ -12,7 +12,6 @@ command that failed, so we start over for as long as there is time.
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -24,6 +23,7 @@ from microos._base.security.audit import AuditRecord
 from microos._base.security.keyring import DecryptionError
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Index, NodeId, pack_position
+from microos._base.values.times import to_datetime
 from microos._kernel.consensus.feed.protocol import FREE_SPACE
 from microos._kernel.kernel import Kernel
 from microos._kernel.storage.files import without_advice
@@ -101,7 +101,7 @@ async def preview(
     plan = await _plan(features, data, allow_unauthenticated, deadline)
     backup = "a backup that doesn't record its date"
     if plan.taken_at:
-        backup = f"the backup of {datetime.fromtimestamp(plan.taken_at, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        backup = f"the backup of {to_datetime(plan.taken_at):%Y-%m-%d %H:%M:%S} UTC"
     return (
         f"the data of the cluster {kernel.settings.cluster!r} that includes the node "
         f"{kernel.name!r} will be overwritten with {backup}",

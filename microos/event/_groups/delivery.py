@@ -77,7 +77,7 @@ from microos.event._record import PARTITIONS, StoredEvent, decode_record
 __all__ = ["ConsumerCore", "DeadLetter", "EventDelivery"]
 
 UNCONFIRMED_REFUSALS_MAX = 5
-"""How many refusals in a row cost no attempt, although we never find the share full.
+"""How many rejections in a row cost no attempt, although we never find the share full.
 
 The share may have just been freed, or our replica may lag. But if the handler goes on failing where
 we see room, as when it raises an old error again, only its attempts limit how often it is repeated.
