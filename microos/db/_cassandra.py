@@ -1,11 +1,15 @@
-"""The backend for Cassandra 5 and later, built on cassandra-driver.
+"""The backend for Cassandra 5.0.5 and later, built on cassandra-driver.
 
     cassandra://USER:PASSWORD@10.0.0.5,10.0.0.6:9042/shop    "shop" is an existing keyspace
     cassandra+tls://…
 
-Writes are lightweight transactions. Each field has a storage-attached index (SAI), which supports
-equality queries as well as range queries on numbers and timestamps. All other filtering and sorting
-happens on the client side, which scans at most `SCAN_ROWS_MAX` rows per page.
+Writes are lightweight transactions, and reads by ID take part in their Paxos protocol. Each field
+has a storage-attached index (SAI), which supports equality queries as well as range queries on
+numbers and timestamps. All other filtering and sorting happens on the client side, which scans at
+most `SCAN_ROWS_MAX` rows per page.
+
+An index omits nulls, but a search for a field's default value must find them. Each row therefore
+lists its null fields in the indexed column `_nulls`.
 
 Unsorted searches return rows in token order, that is, ordered by the hash of the row ID.
 """
@@ -19,24 +23,32 @@ import ssl
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
-from itertools import chain, islice
-from typing import Any, NamedTuple
+from functools import lru_cache, partial
+from itertools import islice
+from typing import Any
 
 from microos._base.failures.engine_errors import is_untrusted_certificate
 from microos._base.python.extras import missing_extra
 from microos.db._address import parse_address
 from microos.db._backend import (
     NEVER,
-    FieldCondition,
     FieldKind,
     FieldKinds,
     RowQuery,
     RowWrite,
     StoredRow,
     index_value,
+)
+from microos.db._cassandra_query import (
+    WhereClause,
+    can_be_indexed,
+    conditions_from_cursor,
+    cursor_key,
+    effective_value,
+    satisfies,
+    split_conditions,
 )
 from microos.errors import (
     MicroosError,
@@ -58,11 +70,20 @@ try:
 except ImportError as error:
     raise ImportError(missing_extra("the Cassandra backend", "cassandra")) from error
 
+VERSION_MIN = (5, 0, 5)
+"""Indexes of earlier releases can return wrong results (CASSANDRA-20189 and CASSANDRA-20709)."""
+
 SCAN_ROWS_MAX = 10_000
 """The maximum number of rows that one search may scan."""
 
 FETCH_SIZE = 100
 """The number of rows to fetch per page. It is kept low because a row can be as large as 1 MiB."""
+
+COUNT_FETCH_SIZE = 1000
+"""The number of rows that the server reads at a time in order to count them.
+
+An update leaves a tombstone in each null column, and by default a read fails if it meets 100,000.
+"""
 
 PURGE_BATCH_SIZE = 1000
 """The maximum number of rows that one call to `purge` deletes."""
@@ -93,22 +114,7 @@ offers millisecond precision.
 """
 
 COLUMNS = ("_id", "_version", "_created", "_expires", "_data")
-OPERATORS = {"eq": "=", "lt": "<", "lte": "<=", "gt": ">", "gte": ">="}
-COMPARISONS: Mapping[str, Callable[[Any, Any], bool]] = {
-    "eq": operator.eq,
-    "lt": operator.lt,
-    "lte": operator.le,
-    "gt": operator.gt,
-    "gte": operator.ge,
-    "in": lambda stored, values: stored in values,
-}
-
-
-class _WhereClause(NamedTuple):
-    """The text of a CQL `WHERE` clause, and the values of its placeholders."""
-
-    text: str
-    values: list[Any]
+NULLS_COLUMN = '"_nulls" set<text>'
 
 
 class _CassandraSession:
@@ -126,6 +132,7 @@ class CassandraBackend:
 
     blocks = True
     has_transactions = False
+    applies_defaults = True
 
     def __init__(self, url: str, threads: int) -> None:
         self._address = parse_address(url, 9042, "cassandra+tls")
@@ -139,15 +146,17 @@ class CassandraBackend:
         self._is_closed = False
         self._client_lock = threading.Lock()
         """Guards changes to `_client`, `_is_closed` and the `users` of every session."""
-        # Serialize writes per row, because contending lightweight transactions can time out.
-        self._writing = [threading.Lock() for _ in range(8 * threads)]
+        self._tables: Mapping[str, FieldKinds] = {}
+        """The result of the latest call to `tables`."""
+        # Paxos rounds for the same row abort each other and can time out, so ours take turns.
+        self._row_locks = [threading.Lock() for _ in range(8 * threads)]
 
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
         if isinstance(error, NoHostAvailable):
             # Writes are never retried, so this error means that the write was never sent.
-            errors = error.errors.values() if isinstance(error.errors, dict) else ()
-            return UnauthorizedError if any(map(_is_misconfigured, errors)) else UnavailableError
+            is_misconfigured = any(map(_is_misconfigured, _causes(error)))
+            return UnauthorizedError if is_misconfigured else UnavailableError
         if isinstance(error, driver.AuthenticationFailed):
             return UnauthorizedError if _is_misconfigured(error) else UnavailableError
         if isinstance(error, driver.RequestValidationException):
@@ -165,16 +174,38 @@ class CassandraBackend:
 
     def identify(self, proposed: str) -> str:
         """See `DatabaseBackend`."""
+        self._require_supported_server()
         self._create("_database", "key int PRIMARY KEY, id text")
         path = self._path("_database")
-        read = f"SELECT id FROM {path} WHERE key = 0"
-        rows = list(self._execute(read))
+        read = f"SELECT id FROM {path} WHERE key = ?"
+        rows = list(self._execute(read, [0]))
         if not rows:
             # Another node may win the race, so read the ID back.
             self._execute(f"INSERT INTO {path} (key, id) VALUES (0, ?) IF NOT EXISTS", [proposed])
-            rows = list(self._execute(read))
+            rows = list(self._execute(read, [0], is_serial=True))
         (id,) = rows[0]
         return str(id)
+
+    def _require_supported_server(self) -> None:
+        """Raise `RejectedError` if the servers could lose writes or return wrong results."""
+        durability = "SELECT durable_writes FROM system_schema.keyspaces WHERE keyspace_name = ?"
+        if self._execute(durability, [self._keyspace]).one() == (False,):
+            raise RejectedError(
+                f"the Cassandra keyspace {self._keyspace!r} has no commit log, so a crash would "
+                f'lose acknowledged writes; run `ALTER KEYSPACE "{self._keyspace}" WITH '
+                "durable_writes = true`"
+            )
+
+        with self._connected() as client:
+            hosts = client.session.cluster.metadata.all_hosts()
+        for host in hosts:
+            version = tuple(map(int, re.findall(r"\d+", host.release_version or "")))
+            if version and version < VERSION_MIN:
+                raise RejectedError(
+                    f"the server {host.address} runs Cassandra {host.release_version}, whose "
+                    "searches can return wrong results; upgrade it to "
+                    f"{'.'.join(map(str, VERSION_MIN))} or later"
+                )
 
     def time(self) -> float:
         """See `DatabaseBackend`."""
@@ -193,40 +224,69 @@ class CassandraBackend:
 
     def tables(self) -> Mapping[str, FieldKinds]:
         """See `DatabaseBackend`."""
-        rows = list(
-            self._execute(
-                "SELECT table_name, column_name, type FROM system_schema.columns "
-                "WHERE keyspace_name = ?",
-                [self._keyspace],
-            )
+        tables = {}
+        for table, columns in self._columns().items():
+            if not _is_ours(columns):
+                continue
+            if "_nulls" not in columns:  # The tables of format 6 and earlier lack it.
+                self._execute(f"ALTER TABLE {self._path(table)} ADD IF NOT EXISTS {NULLS_COLUMN}")
+            tables[table] = _fields_among(columns)
+        self._tables = tables
+        return tables
+
+    def _columns(self) -> dict[str, dict[str, str]]:
+        """Return the type of each column in the keyspace, by table and column name."""
+        select = (
+            "SELECT table_name, column_name, type FROM system_schema.columns "
+            "WHERE keyspace_name = ?"
         )
-        # The keyspace may also hold other tables. Ours are those that have an `_id` column.
-        tables: dict[str, dict[str, FieldKind]] = {
-            table: {} for table, column, _ in rows if column == "_id"
-        }
-        for table, column, column_type in rows:
-            if table in tables and not column.startswith("_"):
-                tables[table][column] = TYPES[column_type]
+        tables: dict[str, dict[str, str]] = {}
+        for table, column, column_type in self._execute(select, [self._keyspace]):
+            tables.setdefault(table, {})[column] = column_type
         return tables
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
         """See `DatabaseBackend`."""
+        existing = self._columns().get(table)
+        if existing and not _is_ours(existing):
+            raise RejectedError(
+                f"table {table!r}: the keyspace {self._keyspace!r} already has a table of that "
+                "name, which microos didn't create; choose another name or another keyspace"
+            )
+
         # `_ends` mirrors `_expires` only for rows with a TTL, which keeps its index small.
         columns = '"_version" bigint, "_created" bigint, "_expires" bigint, "_ends" bigint'
-        self._create(table, f'"_id" text PRIMARY KEY, {columns}, "_data" text')
+        self._create(table, f'"_id" text PRIMARY KEY, {columns}, "_data" text, {NULLS_COLUMN}')
         types = {kind: name for name, kind in TYPES.items()}
         if fields:
             added = ", ".join(f'"{name}" {types[kind]}' for name, kind in fields.items())
             self._execute(f"ALTER TABLE {self._path(table)} ADD IF NOT EXISTS ({added})")
-        for name in ("_ends", *fields):
+        self._create_indexes(table, ("_ends", "_nulls", *fields))
+        self.tables()  # `write` must know the new columns.
+
+    def _create_indexes(self, table: str, columns: Iterable[str]) -> None:
+        for name in filter(can_be_indexed, columns):
             index = f'INDEX IF NOT EXISTS ON {self._path(table)} ("{name}")'
             self._execute(f"CREATE {index} USING 'sai'")
 
+    def _metadata(self, table: str) -> Any:
+        """Return the driver's copy of a table's schema, or None if it doesn't know the table."""
+        with self._connected() as client:
+            keyspace = client.session.cluster.metadata.keyspaces.get(self._keyspace)
+        return keyspace and keyspace.tables.get(table)
+
     def read(self, table: str, id: str) -> StoredRow | None:
         """See `DatabaseBackend`."""
+        # If a coordinator fails after the replicas have accepted its write, the next Paxos round
+        # for the row commits that write, however much later. A quorum read wouldn't see it, so a
+        # record could appear after we had reported it absent. A serial read is such a round.
         statement = f'SELECT {_quoted(COLUMNS)} FROM {self._path(table)} WHERE "_id" = ?'
-        row = self._execute(statement, [id]).one()
+        with self._row_lock(id):
+            row = self._execute(statement, [id], is_serial=True).one()
         return None if row is None else StoredRow(*row)
+
+    def _row_lock(self, id: str) -> threading.Lock:
+        return self._row_locks[hash(id) % len(self._row_locks)]
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
         """See `DatabaseBackend`."""
@@ -261,12 +321,12 @@ class CassandraBackend:
         }
         # An update leaves the columns that it doesn't mention alone, so searches would still find
         # the row by its old values. Set the remaining columns to null.
-        with self._connected() as client:
-            tables = client.session.cluster.metadata.keyspaces[self._keyspace].tables
-            if write.table in tables:
-                values = dict.fromkeys(tables[write.table].columns) | values
-                del values["_id"]
-        return values
+        # The driver learns of new columns first, unless it has missed the server's notification.
+        known = dict(self._tables.get(write.table, {}))
+        if metadata := self._metadata(write.table):
+            known |= _fields_among(_column_types(metadata))
+        nulls = [name for name in known if name not in write.fields]
+        return {**values, **dict.fromkeys(nulls), "_nulls": nulls or None}
 
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
@@ -275,7 +335,7 @@ class CassandraBackend:
 
     def _execute_conditional(self, statement: str, id: str, values: Sequence[Any]) -> bool:
         """Execute a lightweight transaction, and return whether it was applied."""
-        with self._writing[hash(id) % len(self._writing)]:
+        with self._row_lock(id):
             return bool(self._execute(statement, values, driver_may_retry=False).was_applied)
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
@@ -285,7 +345,29 @@ class CassandraBackend:
         after_id = None
         if query.after is not None:
             _, after_id = query.after
-        return [row for row, _ in islice(self._rows(table, query, after_id), query.limit)]
+        rows = [row for row, _ in islice(self._rows(table, query, after_id), query.limit)]
+        for condition in query.conditions:
+            if condition.value is None and rows:
+                self._index_nulls(table, condition.field, [row.id for row in rows])
+        return rows
+
+    def _index_nulls(self, table: str, field: str, ids: Sequence[str]) -> None:
+        """Add a field to `_nulls` in those of these rows that should list it.
+
+        A row that is older than the field, or than `_nulls` itself, doesn't. `Catalog.fill` pages
+        through a field's nulls before any search relies on its default, so we get to see them all.
+        """
+        path = self._path(table)
+        select = f'SELECT writetime("_version"), "_id", "{field}", "_nulls" FROM {path}'
+        additions = [
+            (timestamp, [field], id)
+            for timestamp, id, value, nulls in self._execute(f'{select} WHERE "_id" IN ?', [ids])
+            if value is None and field not in (nulls or ())
+        ]
+        # With the timestamp of the row that we have read, any later write or deletion overrides
+        # this one, which therefore needs no lightweight transaction.
+        update = f'UPDATE {path} USING TIMESTAMP ? SET "_nulls" = "_nulls" + ? WHERE "_id" = ?'
+        self._execute_each(update, additions)
 
     def _search_sorted(self, table: str, query: RowQuery) -> list[StoredRow]:
         """Scan all matching rows, and keep the page that follows the cursor.
@@ -293,14 +375,16 @@ class CassandraBackend:
         Rows are compared by their sort value and then by their ID. Without a sort field, every row
         has the same sort value, the empty string.
         """
-        cursor = _cursor_key(query)
-        scan = RowQuery(query.now, _conditions_from_cursor(query), query.order)
+        cursor = cursor_key(query)
+        scan = RowQuery(
+            query.now, conditions_from_cursor(query), query.order, defaults=query.defaults
+        )
         follows = operator.lt if query.reverse else operator.gt
 
         # This is a generator so that only one page of rows is in memory at a time.
         def keyed_rows() -> Iterator[tuple[tuple[Any, str], StoredRow]]:
             for row, value in self._rows(table, scan):
-                sort_value = value if query.order else ""
+                sort_value = effective_value(query, query.order, value) if query.order else ""
                 if sort_value is None:
                     continue  # A sorted search omits the rows whose sort field is null.
                 key = (sort_value, row.id)
@@ -313,13 +397,13 @@ class CassandraBackend:
 
     def count(self, table: str, query: RowQuery) -> int:
         """See `DatabaseBackend`."""
-        clauses, client_side = _split_conditions(query)
+        clauses, client_side = split_conditions(query)
         if client_side:
             return sum(1 for _ in self._rows(table, query))
         total = 0
         for where in clauses:
             select = f"SELECT COUNT(*) FROM {self._path(table)} WHERE {where.text} ALLOW FILTERING"
-            total += sum(count for (count,) in self._execute(select, where.values))
+            total += sum(count for (count,) in self._fetch(select, where.values, COUNT_FETCH_SIZE))
         return total
 
     def _rows(
@@ -330,7 +414,7 @@ class CassandraBackend:
         Args:
             after: The ID of the row to resume after.
         """
-        clauses, client_side = _split_conditions(query)
+        clauses, client_side = split_conditions(query)
         filter_fields = [condition.field for condition in client_side]
         sort_field = query.order or "_id"  # Any column will do to give all results the same shape.
         columns = _quoted((*COLUMNS, *filter_fields, sort_field))
@@ -338,47 +422,65 @@ class CassandraBackend:
         # If Cassandra evaluates all of the conditions, `limit` rows are enough to fill the page.
         fetch_size = query.limit if query.limit and not client_side else FETCH_SIZE
 
-        with self._connected():  # Keep the session open, because result pages are fetched lazily.
-            results = [self._scan(select, clause, after, fetch_size) for clause in clauses]
+        # `Catalog.fill` must find the nulls in a table of any size. It doesn't sort them.
+        seeks_nulls = not query.order and any(each.value is None for each in client_side)
 
-            # Each clause's rows arrive in token order. Merging them preserves it, which is what
-            # allows the next page to resume after a row.
-            in_token_order = heapq.merge(*results, key=operator.itemgetter(0))
-            for scanned, result in enumerate(in_token_order):
-                if scanned == SCAN_ROWS_MAX:
-                    raise RejectedError(
-                        f"table {table!r}: no Cassandra index supports this search, so it would "
-                        f"scan more than {SCAN_ROWS_MAX} records; add an equality condition or "
-                        "omit `order_by`"
-                    )
-                _token, id, version, created, expires, data, *filter_values, sort_value = result
-                if all(map(_satisfies, client_side, filter_values)):
-                    yield StoredRow(id, version, created, expires, data), sort_value
+        results = [self._scan(select, clause, after, fetch_size) for clause in clauses]
+
+        # Each clause's rows arrive in token order. Merging them preserves it, which is what allows
+        # the next page to resume after a row.
+        in_token_order = heapq.merge(*results, key=operator.itemgetter(0))
+        for scanned, result in enumerate(in_token_order):
+            if scanned == SCAN_ROWS_MAX and not seeks_nulls:
+                raise RejectedError(
+                    f"table {table!r}: no Cassandra index supports this search, so it would scan "
+                    f"more than {SCAN_ROWS_MAX} records; add an equality condition or omit "
+                    "`order_by`"
+                )
+            _token, id, version, created, expires, data, *filter_values, sort_value = result
+            if all(map(partial(satisfies, query), client_side, filter_values)):
+                yield StoredRow(id, version, created, expires, data), sort_value
 
     def _scan(
-        self, select: str, clause: _WhereClause, after: str | None, fetch_size: int
+        self, select: str, clause: WhereClause, after: str | None, fetch_size: int
     ) -> Iterator[Any]:
         """Start a query for the rows that match a clause and follow the row with the ID `after`."""
         where, values = clause
         if after is not None:
             where = f'token("_id") > token(?) AND {where}'
             values = [after, *values]
-        result_set = self._execute(f"{select} WHERE {where} ALLOW FILTERING", values, fetch_size)
-        # A result set restarts on every call to `iter`, so hide it behind an iterator that doesn't.
-        return chain(result_set)
+        return self._fetch(f"{select} WHERE {where} ALLOW FILTERING", values, fetch_size)
+
+    def _fetch(self, statement: str, values: Sequence[Any], fetch_size: int) -> Iterator[Any]:
+        """Yield the rows of a query, page by page."""
+        # The driver could fetch the later pages itself, but it would apply no timeout to them.
+        paging_state = None
+        while True:
+            page = self._execute(statement, values, fetch_size, paging_state)
+            yield from page.current_rows
+            paging_state = page.paging_state
+            if paging_state is None:
+                return
 
     def purge(self, table: str, now: int) -> bool:
         """See `DatabaseBackend`."""
+        # Schema changes aren't atomic, so an interrupted `prepare` leaves columns without indexes.
+        # The table looks complete, and nobody prepares it again, so we finish the job here.
+        if metadata := self._metadata(table):
+            indexed = {
+                re.sub(r'^values\(|[")]', "", index.index_options.get("target", ""))
+                for index in metadata.indexes.values()
+            }
+            columns = ("_ends", "_nulls", *_fields_among(_column_types(metadata)))
+            self._create_indexes(table, [name for name in columns if name not in indexed])
+
         expired = (
             f'SELECT "_id", "_version" FROM {self._path(table)} '
             f'WHERE "_ends" <= ? LIMIT {PURGE_BATCH_SIZE}'
         )
         rows = list(self._execute(expired, [now]))
-        with self._connected() as client:
-            delete = client.prepare(
-                f'DELETE FROM {self._path(table)} WHERE "_id" = ? IF "_version" = ?'
-            )
-            execute_concurrent_with_args(client.session, delete, rows)
+        delete = f'DELETE FROM {self._path(table)} WHERE "_id" = ? IF "_version" = ?'
+        self._execute_each(delete, rows)
         return len(rows) == PURGE_BATCH_SIZE
 
     # Connections.
@@ -388,7 +490,9 @@ class CassandraBackend:
         statement: str,
         values: Sequence[Any] = (),
         fetch_size: int | None = None,
+        paging_state: bytes | None = None,
         *,
+        is_serial: bool = False,
         driver_may_retry: bool = True,
     ) -> Any:
         """Execute a statement and return the driver's result set.
@@ -398,6 +502,8 @@ class CassandraBackend:
 
         Args:
             fetch_size: The number of rows per page, or None to disable paging.
+            paging_state: Where the previous page ended.
+            is_serial: Whether to read at the consistency level SERIAL rather than QUORUM.
             driver_may_retry: Whether the driver may resend the statement after an error.
         """
         index_deadline = time.monotonic() + INDEX_TIMEOUT
@@ -413,9 +519,11 @@ class CassandraBackend:
                         return client.session.execute(statement)
                     bound = client.prepare(statement).bind(values)
                     bound.fetch_size = fetch_size
+                    if is_serial:
+                        bound.consistency_level = driver.ConsistencyLevel.SERIAL
                     if not driver_may_retry:
                         bound.retry_policy = FallthroughRetryPolicy()
-                    return client.session.execute(bound)
+                    return client.session.execute(bound, paging_state=paging_state)
             except NoHostAvailable:
                 if not may_reconnect:
                     raise
@@ -423,10 +531,15 @@ class CassandraBackend:
                 may_reconnect = False
             except driver.ReadFailure as error:
                 # An index is briefly unavailable after its creation or a server restart.
-                lacks_index = "INDEX_NOT_AVAILABLE" in str(error)
+                lacks_index = re.search("INDEX_NOT_AVAILABLE|INDEX_BUILD_IN_PROGRESS", str(error))
                 if not lacks_index or time.monotonic() > index_deadline:
                     raise
                 time.sleep(INDEX_POLL_INTERVAL)
+
+    def _execute_each(self, statement: str, values: Sequence[Sequence[Any]]) -> None:
+        """Execute an idempotent statement once for each list of values, concurrently."""
+        with self._connected() as client:
+            execute_concurrent_with_args(client.session, client.prepare(statement), values)
 
     @contextmanager
     def _connected(self) -> Iterator[_CassandraSession]:
@@ -461,6 +574,20 @@ class CassandraBackend:
 
     def _connect(self) -> _CassandraSession:
         """Open a new session. This blocks until a server has responded."""
+        # Servers know each other by IP address, so that is what the driver expects to find in their
+        # certificates, even if the URL has a host name. A certificate for that name is as good.
+        names = list(dict.fromkeys(host for host, _ in self._address.servers))
+        name = None
+        while True:
+            try:
+                return self._connect_to(name)
+            except NoHostAvailable as error:
+                if not names or not any(map(is_untrusted_certificate, _causes(error))):
+                    raise
+                name = names.pop(0)
+
+    def _connect_to(self, certified_name: str | None) -> _CassandraSession:
+        """Open a session with the servers whose certificates have this name, or their address."""
         profile = ExecutionProfile(
             load_balancing_policy=TokenAwarePolicy(DCAwareRoundRobinPolicy()),
             # A quorum read overlaps with the quorum of every acknowledged write.
@@ -472,6 +599,7 @@ class CassandraBackend:
             self._address.servers,
             auth_provider=PlainTextAuthProvider(*credentials) if credentials else None,
             ssl_context=ssl.create_default_context() if self._address.is_encrypted else None,
+            ssl_options={"server_hostname": certified_name} if certified_name else None,
             execution_profiles={EXEC_PROFILE_DEFAULT: profile},
             protocol_version=5,
             schema_event_refresh_window=0,  # `write` needs an up-to-date list of columns.
@@ -498,6 +626,11 @@ class CassandraBackend:
             client.session.cluster.shutdown()
 
 
+def _causes(error: NoHostAvailable) -> Iterable[Exception]:
+    """Return the error of each server that the driver has tried."""
+    return error.errors.values() if isinstance(error.errors, dict) else ()
+
+
 def _is_misconfigured(error: Exception) -> bool:
     """Return whether a connection failed because of the credentials or the server's certificate."""
     if not isinstance(error, driver.AuthenticationFailed):
@@ -507,71 +640,23 @@ def _is_misconfigured(error: Exception) -> bool:
     return bool(is_denied) and not re.search(DISGUISED_OUTAGE, str(error))
 
 
+def _is_ours(columns: Mapping[str, str]) -> bool:
+    """Return whether `prepare` has created the table with these columns."""
+    return all(name in columns for name in COLUMNS)
+
+
+def _column_types(metadata: Any) -> dict[str, str]:
+    return {name: column.cql_type for name, column in metadata.columns.items()}
+
+
+def _fields_among(columns: Mapping[str, str]) -> dict[str, FieldKind]:
+    """Return the kinds of the columns that hold fields, given the types of all columns."""
+    return {
+        name: TYPES[column_type]
+        for name, column_type in columns.items()
+        if column_type in TYPES and not name.startswith("_")
+    }
+
+
 def _quoted(columns: Iterable[str]) -> str:
     return ", ".join(f'"{name}"' for name in columns)
-
-
-def _cursor_key(query: RowQuery) -> tuple[Any, str] | None:
-    """Return the sort value and ID of the previous page's last row, or None on the first page."""
-    if query.after is None:
-        return None
-    last_value, last_id = query.after
-    sort_value = index_value(last_value) if query.order else ""
-    return sort_value, last_id
-
-
-def _conditions_from_cursor(query: RowQuery) -> tuple[FieldCondition, ...]:
-    """Return a query's conditions, plus one that skips most rows of earlier pages if possible."""
-    if query.after is None or not query.order:
-        return query.conditions
-    last_value, _ = query.after
-    # Rows that tie with the last one may belong to this page, so the comparison includes them.
-    comparison = "lte" if query.reverse else "gte"
-    return (*query.conditions, FieldCondition(query.order, comparison, last_value))
-
-
-def _split_conditions(query: RowQuery) -> tuple[list[_WhereClause], list[FieldCondition]]:
-    """Split a query into CQL WHERE clauses and the conditions to evaluate on the client side.
-
-    The result of the query is the union of the rows that the clauses select. No index can evaluate
-    `in`, so one such condition is expanded into a clause for each of its values. Any others are
-    left to the client, because expanding them too would multiply the clauses.
-    """
-    terms = ['"_expires" > ?']
-    values = [query.now]
-    client_side: list[FieldCondition] = []
-    to_expand: FieldCondition | None = None
-    for condition in query.conditions:
-        if condition.operator == "in" and to_expand is None:
-            to_expand = condition
-        elif _is_supported_by_index(condition):
-            terms.append(f'"{condition.field}" {OPERATORS[condition.operator]} ?')
-            values.append(index_value(condition.value))
-        else:
-            client_side.append(condition)
-
-    if to_expand is None:
-        clauses = [_WhereClause(" AND ".join(terms), values)]
-    else:
-        terms.append(f'"{to_expand.field}" = ?')
-        text = " AND ".join(terms)
-        # A repeated value would select its rows twice.
-        distinct = dict.fromkeys(map(index_value, to_expand.value))
-        clauses = [_WhereClause(text, [*values, value]) for value in distinct]
-    return clauses, client_side
-
-
-def _is_supported_by_index(condition: FieldCondition) -> bool:
-    """Return whether a condition is a non-null equality, or a range of numbers or timestamps."""
-    if condition.operator == "in" or condition.value is None:
-        return False
-    return condition.operator == "eq" or not isinstance(condition.value, str | bool)
-
-
-def _satisfies(condition: FieldCondition, stored: Any) -> bool:
-    """Return whether a stored value satisfies a condition."""
-    value = condition.value
-    if stored is None or value is None:
-        return stored is value
-    expected = list(map(index_value, value)) if condition.operator == "in" else index_value(value)
-    return COMPARISONS[condition.operator](stored, expected)

@@ -32,6 +32,9 @@ class _QuietConnection(Urllib3HttpConnection):
 class OpenSearchBackend(SearchEngineBackend):
     """A database in OpenSearch."""
 
+    # With segment replication, a refresh only reaches the primaries, and the replicas lag behind.
+    _preference = "_primary"
+
     def _new_client(self, address: ServerAddress, connections: int) -> Any:
         return OpenSearch(
             hosts=[{"host": host, "port": port} for host, port in address.servers],
@@ -41,6 +44,8 @@ class OpenSearchBackend(SearchEngineBackend):
             pool_maxsize=connections,
             timeout=REQUEST_TIMEOUT,
             max_retries=0,
+            # Without retries, all that this does is to make later requests avoid a frozen server.
+            retry_on_timeout=True,
         )
 
     def _classify_client_error(self, error: Exception) -> type[MicroosError] | None:

@@ -8,6 +8,10 @@ Each table is stored in its own index. The URL's path sets the index name prefix
 
 The index is refreshed before every search, so the results reflect all earlier writes.
 
+Index templates also apply to our indexes, and may be meant for logs. So we state every setting and
+mapping that our guarantees depend on, which overrides a template's, and mark the fields that are
+ours.
+
 This module uses only the calls that opensearch-py and elasticsearch-py 7.17, 8 and 9 have in
 common. Concurrent reads share a multi-get request, and concurrent writes share a bulk request.
 """
@@ -19,11 +23,20 @@ import re
 import threading
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
-from typing import Any
+from typing import Any, NamedTuple
 
+from microos._base import limits
 from microos._base.failures.engine_errors import is_untrusted_certificate
 from microos.db._address import ServerAddress, parse_address
-from microos.db._backend import FieldKind, FieldKinds, RowQuery, RowWrite, StoredRow, index_value
+from microos.db._backend import (
+    FieldKind,
+    FieldKinds,
+    FieldValue,
+    RowQuery,
+    RowWrite,
+    StoredRow,
+    index_value,
+)
 from microos.db._errors import UncertainWriteError
 from microos.errors import (
     MicroosError,
@@ -39,10 +52,30 @@ REQUEST_TIMEOUT = 10.0
 PURGE_BATCH_SIZE = 1000
 """The maximum number of rows that one call to `purge` deletes."""
 
+TOKENS_KEPT = 16
+"""How many of its latest writes a document remembers, for `_is_own_write`."""
+
+SETTINGS = {
+    "index.translog.durability": "request",  # Otherwise, a crash loses acknowledged writes.
+    "index.default_pipeline": "_none",  # An ingest pipeline can change or drop a document.
+    "index.final_pipeline": "_none",
+}
+"""The settings that an index must have. They are equivalent to the engines' defaults."""
+
+MAPPINGS = {
+    "dynamic": False,
+    "_source": {"enabled": True, "includes": [], "excludes": []},
+    "_routing": {"required": False},
+}
+"""The mapping parameters of every index."""
+
+KEYWORD_LENGTH = 2 * limits.DB_STRING_LENGTH
+"""The length of the longest indexed string in UTF-16 code units, which `ignore_above` counts."""
+
 ROW = {
     # `_id` isn't sortable and is limited to 512 bytes, so store a hash of the record ID in `_id`
     # and the full ID in `_key`.
-    "_key": {"type": "keyword"},
+    "_key": {"type": "keyword", "ignore_above": KEYWORD_LENGTH},
     "_written": {"type": "long"},
     "_created": {"type": "long"},
     "_expires": {"type": "long"},
@@ -51,19 +84,38 @@ ROW = {
 """The mappings for the fields of a `StoredRow`, in the same order."""
 
 TYPES: Mapping[FieldKind, Mapping[str, Any]] = {
+    "text": {"type": "keyword", "meta": {"microos": "text"}, "ignore_above": KEYWORD_LENGTH},
+    "integer": {"type": "long", "meta": {"microos": "integer"}},
+    "float": {"type": "double", "meta": {"microos": "float"}},
+    "boolean": {"type": "boolean", "meta": {"microos": "boolean"}},
+    # `date` only offers millisecond precision, and `date_nanos` can't represent years after 2262.
+    "time": {"type": "long", "meta": {"microos": "time", "unit": "micros"}},
+}
+"""The mapping for each kind of field. `meta` tells our fields from those that a template adds."""
+
+UNMARKED_TYPES: Mapping[FieldKind, Mapping[str, Any]] = {
     "text": {"type": "keyword"},
     "integer": {"type": "long"},
     "float": {"type": "double"},
     "boolean": {"type": "boolean"},
-    # `date` only offers millisecond precision, and `date_nanos` can't represent years after 2262.
     "time": {"type": "long", "meta": {"unit": "micros"}},
 }
+"""The mappings of format 6 and earlier, whose indexes lack `marks_fields` in their `_meta`."""
 
 BLOCKS = ("cluster_block_exception", "index_closed_exception")
 """The errors of an index that is closed or read-only, as during an upgrade or with a full disk."""
 
 Action = list[dict[str, Any]]
 """The lines of one action in a bulk request."""
+
+
+class _Revision(NamedTuple):
+    """What it takes to replace a document that we have read."""
+
+    guard: dict[str, Any]
+    """The parameters that make an action fail if the document has changed."""
+    tokens: list[str]
+    """The tokens of the latest requests that have written it, newest first."""
 
 
 class _SearchEngineError(Exception):
@@ -83,6 +135,10 @@ class SearchEngineBackend:
 
     blocks = True
     has_transactions = False
+    applies_defaults = True
+
+    _preference: str | None = None
+    """Which copies of a shard may answer a search, or None for any."""
 
     def __init__(self, url: str, threads: int) -> None:
         kind = url.partition(":")[0].partition("+")[0]
@@ -96,7 +152,7 @@ class SearchEngineBackend:
         self._prefix = f"{name}-"
         self._threads = threads
         self._last_read = threading.local()
-        """By table, the guards of the rows that this thread last read and may write next."""
+        """By table, the revisions of the rows that this thread last read and may write next."""
         self._client = self._new_client(self._address, threads)
 
     def _new_client(self, address: ServerAddress, connections: int) -> Any:
@@ -134,13 +190,15 @@ class SearchEngineBackend:
     def identify(self, proposed: str) -> str:
         """See `DatabaseBackend`."""
         index = f"{self._prefix}_database"
-        self._create(index, {})
-        # A conflict means that the database already has an ID, so read it back in either case.
-        create: Action = [{"create": {"_index": index, "_id": "id"}}, {"id": proposed}]
-        (outcome,) = self._bulk([create])
-        if isinstance(outcome, Exception):
-            raise outcome
-        return str(self._client.get(index=index, id="id")["_source"]["id"])
+        # Read first, because an index may be write-blocked, as it is while a disk is full.
+        (document,) = self._client.mget(index=index, body={"ids": ["id"]})["docs"]
+        if not document.get("found"):
+            self._create(index, {})
+            # A conflict means that another node was faster, so read the ID back in either case.
+            target = {"_index": index, "_id": "id", "require_alias": True}
+            _raise_first_error(self._bulk([[{"create": target}, {"id": proposed}]]))
+            document = self._client.get(index=index, id="id")
+        return str(document["_source"]["id"])
 
     def time(self) -> float:
         """See `DatabaseBackend`."""
@@ -153,8 +211,8 @@ class SearchEngineBackend:
         # Writing through an alias prevents a write from implicitly recreating a deleted index.
         body = {
             "aliases": {index: {}},
-            "settings": {"auto_expand_replicas": "0-1"},
-            "mappings": {"dynamic": False, **mappings},
+            "settings": {"index.auto_expand_replicas": "0-1", **SETTINGS},
+            "mappings": {**MAPPINGS, **mappings},
         }
         if self._client.indices.exists_alias(name=index):
             return
@@ -163,31 +221,59 @@ class SearchEngineBackend:
         except Exception as error:
             if getattr(error, "error", "") != "resource_already_exists_exception":
                 raise
+            # Either another node was faster, or a snapshot was restored without its aliases.
+            self._client.indices.put_alias(index=f"{index}.1", name=index)
 
     def tables(self) -> Mapping[str, FieldKinds]:
-        """See `DatabaseBackend`."""
-        # A closed index would otherwise look like a table that doesn't exist.
-        indexes = self._client.indices.get_mapping(
-            index=f"{self._prefix}*", expand_wildcards="open,closed"
+        """See `DatabaseBackend`. This also restores the aliases and settings that we rely on."""
+        # A closed or hidden index would otherwise look like a table that doesn't exist.
+        indexes = self._client.indices.get(
+            index=f"{self._prefix}*", expand_wildcards="all", flat_settings=True
         )
-        tables: dict[str, dict[str, FieldKind]] = {}
-        for index in indexes.values():
-            mappings = index["mappings"]
-            if "_meta" not in mappings:  # It isn't a table, but the index with the ID, for example.
+        aliases = {alias for index in indexes.values() for alias in index["aliases"]}
+        tables = {}
+        for name, index in indexes.items():
+            table = _table_of(index)
+            if table is None:
                 continue
-            tables[mappings["_meta"]["table"]] = {
-                name: _kind_of(mapping)
-                for name, mapping in mappings["properties"].items()
-                if not name.startswith("_")
-            }
+            alias = self._index(table)
+            if name == f"{alias}.1" and alias not in aliases:
+                # A snapshot was restored without its aliases.
+                self._client.indices.put_alias(index=name, name=alias)
+            elif alias != name and alias not in index["aliases"]:
+                continue  # This is a copy of the table, such as a backup.
+
+            # An operator may have changed a setting, and format 6 left them to the templates.
+            settings = index["settings"]
+            if any(settings.get(key, ours).lower() != ours for key, ours in SETTINGS.items()):
+                self._client.indices.put_settings(index=name, body=SETTINGS)
+            tables[table] = _fields_of(index)
         return tables
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
         """See `DatabaseBackend`."""
-        index = self._index(table)
-        self._create(index, {"_meta": {"table": table}, "properties": ROW})
-        properties = {name: TYPES[kind] for name, kind in fields.items()}
-        self._client.indices.put_mapping(index=index, body={"properties": properties})
+        alias = self._index(table)
+        properties = {**ROW, **{name: TYPES[kind] for name, kind in fields.items()}}
+        meta = {"table": table, "marks_fields": True}
+        self._create(alias, {"_meta": meta, "properties": properties})
+        if _table_of(self._describe(alias)) != table:
+            raise RejectedError(
+                f"table {table!r}: the index {alias!r} already exists, but microos didn't create "
+                "it; choose another name for the table, or another path in the database's URL"
+            )
+
+        self._client.indices.put_mapping(index=alias, body={"properties": properties})
+        stored = _fields_of(self._describe(alias))
+        for name, kind in fields.items():
+            if stored.get(name) != kind:
+                raise RejectedError(
+                    f"table {table!r}: an index template has mapped the field {name!r} of the "
+                    f"index {alias!r} in a way that would change search results; rename the field"
+                )
+
+    def _describe(self, alias: str) -> Any:
+        """Return the aliases, mappings and settings of the index behind an alias."""
+        return next(iter(self._client.indices.get(index=alias, flat_settings=True).values()))
 
     def _index(self, table: str) -> str:
         """Return a table's index name, escaping uppercase letters, which the engines forbid."""
@@ -202,16 +288,16 @@ class SearchEngineBackend:
         body = {"ids": [_hash(id) for id in ids]}
         documents = self._client.mget(index=self._index(table), body=body)["docs"]
         rows = []
-        guards = {}
+        by_version = {}
         for document in documents:
-            if document.get("found"):
+            if "error" in document:  # That includes a missing index, whose records aren't absent.
+                raise _SearchEngineError(503, document["error"])
+            if document["found"]:
                 row = _row(document)
                 rows.append(row)
-                guards[row.id, row.version] = _guard(document)
-            elif "error" in document and document["error"]["type"] != "index_not_found_exception":
-                raise _SearchEngineError(503, document["error"])
+                by_version[row.id, row.version] = _Revision(_guard(document), _tokens(document))
         # A write usually follows, and would otherwise have to read the row again for its guard.
-        vars(self._last_read)[table] = guards
+        vars(self._last_read)[table] = by_version
         return rows
 
     def write(self, writes: Sequence[RowWrite]) -> bool:
@@ -247,17 +333,18 @@ class SearchEngineBackend:
         target = {"_index": self._index(write.table), "_id": _hash(row.id), "require_alias": True}
         if not write.version:
             return [{"create": target}, document]
-        guard = self._version_guard(write.table, row.id, write.version)
-        if guard is None:
+        revision = self._revision(write.table, row.id, write.version)
+        if revision is None:
             return None
-        return [{"index": target | guard}, document]
+        document["_token"] = " ".join([token, *revision.tokens][:TOKENS_KEPT])
+        return [{"index": target | revision.guard}, document]
 
     def _is_own_write(self, write: RowWrite, token: str) -> bool | Exception:
         """Return whether a write that the engine reported as a conflict has in fact been applied.
 
         When a primary shard fails, the engine repeats its writes on the promoted replica. If that
         has already received one of them, the write conflicts with itself (Elasticsearch issue
-        34320).
+        34320). Others may have replaced it by the time we look, so they pass its token on.
         """
         body = {"ids": [_hash(write.row.id)]}
         try:
@@ -266,7 +353,7 @@ class SearchEngineBackend:
                 raise _SearchEngineError(503, document["error"])
         except Exception as error:
             return UncertainWriteError(str(error))
-        return bool(document.get("_source", {}).get("_token") == token)
+        return token in _tokens(document)
 
     def _bulk(self, actions: Sequence[Action]) -> list[bool | Exception]:
         """Run actions, and return for each True if applied, False for a conflict, or its error."""
@@ -286,48 +373,64 @@ class SearchEngineBackend:
 
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
-        guard = self._version_guard(table, id, version)
-        if guard is None:
+        revision = self._revision(table, id, version)
+        if revision is None:
             return False
         try:
-            self._client.delete(index=self._index(table), id=_hash(id), **guard)
+            self._client.delete(index=self._index(table), id=_hash(id), **revision.guard)
         except Exception as error:
             if _status_of(error) in (404, 409):
                 return False
             raise
         return True
 
-    def _version_guard(self, table: str, id: str, version: int) -> dict[str, Any] | None:
-        """Return the concurrency control parameters for a row, or None if its version differs."""
+    def _revision(self, table: str, id: str, version: int) -> _Revision | None:
+        """Return what it takes to replace a row, or None if its version differs."""
         if (id, version) not in vars(self._last_read).get(table, ()):
             self.read(table, id)
-        guard: dict[str, Any] | None = vars(self._last_read)[table].get((id, version))
-        return guard
+        revision: _Revision | None = vars(self._last_read)[table].get((id, version))
+        return revision
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
         dsl = _query_dsl(query)
-        sort_keys = ["_key"]
-        if query.order:
-            sort_keys = [query.order, "_key"]
-            dsl["bool"]["filter"].append({"exists": {"field": query.order}})
         direction = "desc" if query.reverse else "asc"
+        sort: list[Any] = [{"_key": direction}]
+        if query.order in query.defaults:
+            default = query.defaults[query.order]
+            if default in ("_first", "_last"):
+                raise RejectedError(
+                    f"table {table!r} cannot be sorted by {query.order!r}, because the search "
+                    f"engine reserves its default, {default!r}; choose another default"
+                )
+            sort.insert(0, {query.order: {"order": direction, "missing": _sort_value(default)}})
+        elif query.order:
+            sort.insert(0, {query.order: direction})
+            dsl["bool"]["filter"].append({"exists": {"field": query.order}})
         body = {
             "query": dsl,
-            "sort": [{key: direction} for key in sort_keys],
+            "sort": sort,
             "size": query.limit,
             "track_total_hits": False,
         }
         if query.after is not None:
             last_value, last_id = query.after
-            body["search_after"] = [index_value(last_value), last_id] if query.order else [last_id]
+            body["search_after"] = [_sort_value(last_value), last_id] if query.order else [last_id]
         return [_row(hit) for hit in self._search(table, body)["hits"]]
 
     def _search(self, table: str, body: Mapping[str, Any]) -> Any:
         index = self._index(table)
-        self._client.indices.refresh(index=index)
+        # A refresh reports failures with status 200. Its total includes the unassigned replicas, so
+        # we can't insist that all shards have succeeded.
+        shards = self._client.indices.refresh(index=index)["_shards"]
+        if shards["failed"] or not shards["successful"]:
+            reason = f"the index {index!r} couldn't be refreshed, so a search might miss writes"
+            raise _SearchEngineError(503, {"type": "refresh_failed", "reason": reason})
         response = self._client.search(
-            index=index, allow_partial_search_results=False, **self._body(body)
+            index=index,
+            allow_partial_search_results=False,
+            preference=self._preference,
+            **self._body(body),
         )
         return response["hits"]
 
@@ -351,7 +454,7 @@ class SearchEngineBackend:
             [{"delete": {"_index": hit["_index"], "_id": hit["_id"], **_guard(hit)}}]
             for hit in hits
         ]
-        self._bulk(deletes)
+        _raise_first_error(self._bulk(deletes))
         return len(deletes) == PURGE_BATCH_SIZE
 
     def close(self) -> None:
@@ -382,8 +485,49 @@ def _guard(document: Any) -> dict[str, Any]:
     return {"if_seq_no": document["_seq_no"], "if_primary_term": document["_primary_term"]}
 
 
-def _kind_of(mapping: Mapping[str, Any]) -> FieldKind:
-    return next(kind for kind in TYPES if TYPES[kind] == mapping)
+def _tokens(document: Any) -> list[str]:
+    return str(document.get("_source", {}).get("_token", "")).split()
+
+
+def _raise_first_error(outcomes: Sequence[bool | Exception]) -> None:
+    for outcome in outcomes:
+        if isinstance(outcome, Exception):
+            raise outcome
+
+
+def _table_of(index: Any) -> str | None:
+    """Return the name of the table in an index, or None if `prepare` didn't create the index."""
+    mappings = index.get("mappings", {})
+    table = mappings.get("_meta", {}).get("table")
+    has_rows = ROW.keys() <= mappings.get("properties", {}).keys()
+    return table if has_rows and isinstance(table, str) else None
+
+
+def _fields_of(index: Any) -> dict[str, FieldKind]:
+    """Return the fields that an index maps as we do. Others are added anew when declared."""
+    mappings = index["mappings"]
+    known = list(TYPES.items())
+    default_length = index["settings"].get("index.mapping.ignore_above")
+    if not mappings["_meta"].get("marks_fields"):
+        # If this setting has kept long strings out of the index, those fields must be filled again.
+        omits_strings = default_length is not None and int(default_length) < KEYWORD_LENGTH
+        known += [pair for pair in UNMARKED_TYPES.items() if pair[0] != "text" or not omits_strings]
+
+    # Subfields don't affect ours, and the engines may omit an `ignore_above` that is the default.
+    def essence(mapping: Mapping[str, Any]) -> dict[str, Any]:
+        return {"ignore_above": KEYWORD_LENGTH, **mapping, "fields": None}
+
+    return {
+        name: kind
+        for name, mapping in mappings["properties"].items()
+        for kind, ours in known
+        if not name.startswith("_") and essence(mapping) == essence(ours)
+    }
+
+
+def _sort_value(value: FieldValue | None) -> Any:
+    # Booleans are sorted as 0 and 1, and OpenSearch accepts nothing else in their place.
+    return int(value) if isinstance(value, bool) else index_value(value)
 
 
 def _hash(id: str) -> str:
@@ -397,16 +541,20 @@ def _row(document: Any) -> StoredRow:
 def _query_dsl(query: RowQuery) -> dict[str, Any]:
     """Translate a query's conditions into the query DSL."""
     required: list[Any] = [{"range": {"_expires": {"gt": query.now}}}]
-    excluded = []
     for condition in query.conditions:
         field = condition.field
         value = condition.value
+        is_null = {"bool": {"must_not": {"exists": {"field": field}}}}
+        clause: dict[str, Any]
         if condition.operator == "in":
-            required.append({"terms": {field: list(map(index_value, value))}})
+            clause = {"terms": {field: list(map(index_value, value))}}
         elif value is None:
-            excluded.append({"exists": {"field": field}})
+            clause = is_null
         elif condition.operator == "eq":
-            required.append({"term": {field: index_value(value)}})
+            clause = {"term": {field: index_value(value)}}
         else:
-            required.append({"range": {field: {condition.operator: index_value(value)}}})
-    return {"bool": {"filter": required, "must_not": excluded}}
+            clause = {"range": {field: {condition.operator: index_value(value)}}}
+        if field in query.defaults:
+            clause = {"bool": {"should": [clause, is_null], "minimum_should_match": 1}}
+        required.append(clause)
+    return {"bool": {"filter": required}}

@@ -173,7 +173,7 @@ def test_cassandra_rejects_searches_that_read_too_many_rows(
     for search in (
         SearchRequest(order_by="total"),
         SearchRequest({"customer__prefix": "x"}),
-        SearchRequest({"total": None}),
+        SearchRequest({"total": None}, order_by="customer"),
     ):
         with pytest.raises(RejectedError, match="add an equality condition"):
             database.search(schema, search)
@@ -181,6 +181,7 @@ def test_cassandra_rejects_searches_that_read_too_many_rows(
     assert [row.id for row in found.rows] == ["4", "3", "2", "1", "0"]
     assert len(database.search(schema, SearchRequest({"customer__in": ["ann", "bob"]})).rows) == 10
     assert database.count(schema, {"total__gte": 1}) == 11
+    assert database.count(schema, {"total": None}) == 0
     backend.close()
 
 

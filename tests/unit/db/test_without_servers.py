@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, nullcontext
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
@@ -13,6 +13,7 @@ import pytest
 
 from microos.db import _cassandra, _sql_connections
 from microos.db._backend import NEVER, RowQuery
+from microos.db._opensearch import OpenSearchBackend
 from microos.db._search_engine import SearchEngineBackend
 from microos.db._sql_connections import READ_ONLY_FLAGS, SQLConnections
 from microos.errors import RejectedError, UnavailableError
@@ -66,6 +67,7 @@ def test_new_connections_to_a_read_only_server_are_refused() -> None:
 
 def test_a_search_engine_refreshes_its_index_before_a_search() -> None:
     client = MagicMock()
+    client.indices.refresh.return_value = {"_shards": {"successful": 1, "failed": 0}}
 
     class Backend(SearchEngineBackend):
         def _new_client(self, *_: Any) -> Any:
@@ -76,12 +78,31 @@ def test_a_search_engine_refreshes_its_index_before_a_search() -> None:
     assert [name for name, _, _ in client.method_calls] == ["indices.refresh", "search"]
 
 
+@pytest.mark.parametrize("shards", [{"successful": 1, "failed": 1}, {"successful": 0, "failed": 0}])
+def test_a_search_fails_if_the_refresh_does(shards: dict[str, int]) -> None:
+    backend = OpenSearchBackend("opensearch://db", 1)
+    backend._client = MagicMock()
+    backend._client.indices.refresh.return_value = {"_shards": shards}
+
+    with pytest.raises(Exception, match="couldn't be refreshed"):
+        backend.count("orders", RowQuery(now=0))
+
+
+def test_opensearch_searches_the_primaries_because_replicas_may_lag() -> None:
+    backend = OpenSearchBackend("opensearch://db", 1)
+    backend._client = MagicMock()
+    backend._client.indices.refresh.return_value = {"_shards": {"successful": 1, "failed": 0}}
+
+    backend.count("orders", RowQuery(now=0))
+
+    assert backend._client.search.call_args.kwargs["preference"] == "_primary"
+
+
 def test_cassandra_sorts_a_bounded_number_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     totals = {"a": 2, "b": None, "c": 1, "d": 2}
     rows = [(token, id, 1, 1, NEVER, "{}", totals[id]) for token, id in enumerate("dbca")]
     backend = _cassandra.CassandraBackend("cassandra://db/shop", 1)
-    monkeypatch.setattr(backend, "_connected", nullcontext)
-    monkeypatch.setattr(backend, "_execute", lambda *_: rows)
+    monkeypatch.setattr(backend, "_fetch", lambda *_: rows)
 
     def search(**options: Any) -> str:
         found = backend.search("orders", RowQuery(now=0, limit=10, **options))
@@ -91,6 +112,7 @@ def test_cassandra_sorts_a_bounded_number_of_rows(monkeypatch: pytest.MonkeyPatc
     assert search(order="total") == "cad"
     assert search(order="total", after=(2, "a")) == "d"
     assert search(order="total", reverse=True, after=(2, "d")) == "ac"
+    assert search(order="total", defaults={"total": 2}) == "cabd"
     assert search(reverse=True, after=(None, "c")) == "ba"
     monkeypatch.setattr(_cassandra, "SCAN_ROWS_MAX", 3)
     with pytest.raises(RejectedError, match="more than 3 records"):

@@ -1,0 +1,180 @@
+"""What Cassandra does differently: Paxos, tombstones, indexes, and a keyspace that is shared."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+from cassandra.cluster import NoHostAvailable
+
+from microos.db import _cassandra
+from microos.db._backend import NEVER, FieldCondition, RowQuery
+from microos.db._cassandra import CassandraBackend
+from microos.db._database import Database
+from microos.db._messages import SearchRequest, TableDefinition
+from microos.errors import RejectedError, UnauthorizedError
+
+
+@pytest.fixture
+def backend(cassandra: str) -> Iterator[CassandraBackend]:
+    with closing(CassandraBackend(cassandra, 1)) as backend:
+        yield backend
+
+
+@pytest.fixture
+def database(backend: CassandraBackend) -> Database:
+    return Database("shop", backend, time.time)
+
+
+def put(database: Database, schema: TableDefinition, id: str, **value: Any) -> None:
+    database.write(schema, id, json.dumps(value), "put", None, None)
+
+
+def test_a_read_settles_a_write_whose_coordinator_has_failed(
+    backend: CassandraBackend, database: Database
+) -> None:
+    # Copy a committed write to another key, as a proposal that the replica has merely accepted.
+    schema = TableDefinition("proposals", {})
+    put(database, schema, "finished")
+    table_id = uuid.uuid5(uuid.NAMESPACE_URL, "microos/test/proposals")
+    where = "WHERE row_key = ? AND cf_id = ?"
+    select = f"SELECT most_recent_commit, most_recent_commit_version FROM system.paxos {where}"
+    commit, encoding = backend._execute(select, [b"finished", table_id]).one()
+    proposal, ballot = commit.replace(b"finished", b"accepted"), uuid.uuid1()
+    changes = "in_progress_ballot = ?, proposal_ballot = ?, proposal = ?, proposal_version = ?"
+    values = [ballot, ballot, proposal, encoding, b"accepted", table_id]
+    backend._execute(f"UPDATE system.paxos SET {changes} {where}", values)
+    assert database.count(schema, {}) == 1
+
+    assert database.read(schema, "accepted") is not None
+    assert database.count(schema, {}) == 2
+
+
+def test_a_count_passes_any_number_of_tombstones(
+    backend: CassandraBackend, database: Database
+) -> None:
+    schema = TableDefinition("tombstones", {})
+    assert database.count(schema, {}) == 0
+    # Columns without indexes are much faster to create, and their nulls count as well.
+    columns = [f"_{number}" for number in range(60)]
+    added = ", ".join(f'"{name}" int' for name in columns)
+    backend._execute(f"ALTER TABLE test.tombstones ADD ({added})")
+    nulls = ", ".join(f'"{name}" = null' for name in columns)
+    update = f'UPDATE test.tombstones SET "_expires" = {NEVER}, {nulls} WHERE "_id" = ?'
+    backend._execute_each(update, [[str(number)] for number in range(1800)])
+
+    assert database.count(schema, {}) == 1800
+
+
+def test_a_table_of_format_6_without_its_indexes_is_completed(
+    backend: CassandraBackend, database: Database
+) -> None:
+    backend._execute(
+        'CREATE TABLE test.unfinished ("_id" text PRIMARY KEY, "_version" bigint, "_created" '
+        'bigint, "_expires" bigint, "_ends" bigint, "_data" text, total bigint)'
+    )
+    schema = TableDefinition("unfinished", {"total": "integer"})
+    database.write(schema, "a", "{}", "put", None, 1.0)
+
+    backend.purge("unfinished", NEVER)
+
+    assert backend.read("unfinished", "a") is None
+    assert len(backend._metadata("unfinished").indexes) == 3
+
+
+def test_a_search_for_a_default_uses_an_index(
+    backend: CassandraBackend, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = TableDefinition("statuses", {}), TableDefinition("statuses", {"status": "text"})
+    put(database, old, "before")
+    put(database, old, "changed")
+    for id in "abcde":
+        put(database, new, id, status="paid")
+    put(database, new, "explicit", status="new")
+    put(database, old, "after")
+    monkeypatch.setattr(_cassandra, "SCAN_ROWS_MAX", 3)
+    monkeypatch.setattr(_cassandra, "FETCH_SIZE", 2)
+    nulls = RowQuery(0, (FieldCondition("status", "eq", None),), limit=10)
+    assert len(backend.search("statuses", nulls)) == 3
+    put(database, new, "changed", status="paid")
+
+    is_new = (FieldCondition("status", "eq", "new"),)
+    query = RowQuery(0, is_new, limit=10, defaults={"status": "new"})
+
+    found = backend.search("statuses", query)
+    assert sorted(row.id for row in found) == ["after", "before", "explicit"]
+    assert backend.count("statuses", query) == 3
+
+
+def test_a_field_whose_name_is_too_long_for_an_index_can_be_searched(database: Database) -> None:
+    field = "f" * 60
+    schema = TableDefinition("t" * 60, {field: "integer"})
+    put(database, schema, "a", **{field: 1})
+    put(database, schema, "b", **{field: 2})
+    database.purge()
+
+    assert [row.id for row in database.search(schema, SearchRequest({field: 2})).rows] == ["b"]
+
+
+def test_another_applications_table_is_left_alone(
+    backend: CassandraBackend, database: Database
+) -> None:
+    backend._execute('CREATE TABLE test.theirs ("_id" text PRIMARY KEY, at timestamp)')
+
+    assert "theirs" not in database.tables()
+    with pytest.raises(RejectedError, match="microos didn't create"):
+        put(database, TableDefinition("theirs", {"total": "integer"}), "a")
+    assert list(backend._metadata("theirs").columns) == ["_id", "at"]
+
+
+def test_a_keyspace_without_a_commit_log_is_rejected(
+    backend: CassandraBackend, cassandra: str
+) -> None:
+    backend._execute(
+        "CREATE KEYSPACE volatile WITH durable_writes = false AND replication = "
+        "{'class': 'SimpleStrategy', 'replication_factor': 1}"
+    )
+
+    with closing(CassandraBackend(cassandra.replace("/test", "/volatile"), 1)) as volatile:
+        with pytest.raises(RejectedError, match="durable_writes = true"):
+            volatile.identify("first")
+
+
+def test_a_release_with_faulty_indexes_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = MagicMock()
+    hosts = [MagicMock(release_version=version) for version in ("5.0.10", None, "5.0.4")]
+    cluster().connect().cluster.metadata.all_hosts.return_value = hosts
+    monkeypatch.setattr(_cassandra, "Cluster", cluster)
+
+    with pytest.raises(RejectedError, match=r"Cassandra 5\.0\.4"):
+        CassandraBackend("cassandra://db/shop", 1).identify("first")
+
+
+@pytest.mark.parametrize("certified", [None, "two", "other"], ids=["address", "name", "neither"])
+def test_a_certificate_must_have_the_servers_address_or_a_name_from_the_url(
+    certified: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def cluster(*_: object, ssl_options: dict[str, str] | None, **__: object) -> MagicMock:
+        mock = MagicMock()
+        mock.connect().execute.return_value = [(1000,)]
+        if (ssl_options or {}).get("server_hostname") != certified:
+            mismatch = ssl.SSLCertVerificationError("certificate verify failed: mismatch")
+            mock.connect.side_effect = NoHostAvailable("no server", {"one": mismatch})
+        return mock
+
+    monkeypatch.setattr(_cassandra, "Cluster", cluster)
+    backend = CassandraBackend("cassandra+tls://one,two/shop", 1)
+
+    if certified == "other":
+        with pytest.raises(NoHostAvailable) as raised:
+            backend.time()
+        assert backend.classify_error(raised.value) is UnauthorizedError
+    else:
+        assert backend.time() == 1.0

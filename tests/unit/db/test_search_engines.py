@@ -1,0 +1,171 @@
+"""Search engines whose indexes are shaped by others: templates, operators and applications."""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import Any
+
+import pytest
+
+from microos.db import _opensearch
+from microos.db._backend import NEVER, open_backend
+from microos.db._database import Database
+from microos.db._messages import TableDefinition
+from microos.errors import RejectedError
+from tests.support.servers.index_templates import install_log_template, rest
+
+ORDERS = TableDefinition("orders", {"total": "integer", "customer": "text"})
+
+
+@pytest.fixture(
+    params=[
+        pytest.param(name, marks=(pytest.mark.srv, pytest.mark.java, pytest.mark.xdist_group(name)))
+        for name in ("opensearch", "elasticsearch")
+    ]
+)
+def server(request: pytest.FixtureRequest) -> str:
+    url: str = request.getfixturevalue(request.param)
+    return url
+
+
+@pytest.fixture
+def name(request: pytest.FixtureRequest) -> str:
+    """A database name that no other test uses."""
+    return str(request.node.originalname)
+
+
+@pytest.fixture
+def database(server: str, name: str) -> Iterator[Database]:
+    with closing(open_backend(f"{server}/{name}", 1)) as backend:
+        yield Database("shop", backend, time.time)
+
+
+def put(database: Database, id: str, ttl: float | None = None, **value: Any) -> int:
+    return database.write(ORDERS, id, json.dumps(value), "put", None, ttl)
+
+
+def durability(server: str, index: str) -> str:
+    (found,) = rest(server, "GET", f"/{index}/_settings?flat_settings").values()
+    return str(found["settings"]["index.translog.durability"])
+
+
+def test_a_missing_index_is_not_empty(server: str, name: str, database: Database) -> None:
+    put(database, "a")
+    rest(server, "DELETE", f"/{name}-orders.1")
+
+    with pytest.raises(Exception, match="no such index"):
+        database.read(ORDERS, "a")
+
+
+def test_indexes_that_lack_their_aliases_keep_working(
+    server: str, name: str, database: Database
+) -> None:
+    database.backend.identify("first")
+    put(database, "a")
+    rest(server, "DELETE", f"/{name}-*/_alias/{name}-*")
+
+    restarted = Database("shop", database.backend, time.time)
+
+    assert restarted.backend.identify("second") == "first"
+    assert restarted.read(ORDERS, "a") is not None
+    put(restarted, "b")
+    assert restarted.count(ORDERS, {}) == 2
+
+
+def test_other_indexes_are_left_alone(server: str, name: str, database: Database) -> None:
+    put(database, "a")
+    (ours,) = rest(server, "GET", f"/{name}-orders/_mapping").values()
+    del ours["mappings"]["properties"]["total"]
+    rest(server, "PUT", f"/{name}-orders.1-backup", ours)
+    theirs = {"aliases": {f"{name}-products": {}}, "mappings": {"_meta": {"version": 3}}}
+    rest(server, "PUT", f"/{name}-products-3", theirs)
+
+    assert database.tables() == {"orders": ORDERS.fields}
+    with pytest.raises(RejectedError, match="microos didn't create"):
+        database.read(TableDefinition("products", {}), "a")
+
+
+def test_a_template_adds_no_fields_and_takes_no_durability(
+    server: str, name: str, database: Database
+) -> None:
+    install_log_template(server, name)
+    put(database, "a", tags=["not", "a", "string"])
+
+    assert database.tables() == {"orders": ORDERS.fields}
+    assert durability(server, f"{name}-orders") == "request"
+    with pytest.raises(Exception, match="message"):
+        database.read(TableDefinition("orders", {"message": "text"}), "a")
+
+
+def test_an_index_of_format_6_is_freed_from_its_template(
+    server: str, name: str, database: Database
+) -> None:
+    install_log_template(server, name)
+    properties: dict[str, Any] = {
+        **{field: {"type": "keyword"} for field in ("_key", "customer")},
+        **{field: {"type": "long"} for field in ("_written", "_created", "_expires", "total")},
+        "_data": {"type": "keyword", "index": False, "doc_values": False},
+    }
+    mappings = {
+        "_meta": {"table": "orders"},
+        "dynamic": False,
+        "properties": properties,
+        "_source": {"excludes": []},
+        "_routing": {"required": False},
+    }
+    index = {"aliases": {f"{name}-orders": {}}, "mappings": mappings}
+    rest(server, "PUT", f"/{name}-orders.1", index)
+
+    put(database, "a", customer="a" * 100, total=1)
+
+    assert durability(server, f"{name}-orders") == "request"
+    assert database.count(ORDERS, {"customer": "a" * 100, "total": 1}) == 1
+
+
+def test_a_write_block_stops_only_writes_and_purges(
+    server: str, name: str, database: Database
+) -> None:
+    database.backend.identify("first")
+    put(database, "a", ttl=1000.0)
+    rest(server, "PUT", f"/{name}-*/_settings", {"index.blocks.write": True})
+
+    assert database.backend.identify("second") == "first"
+    assert Database("shop", database.backend, time.time).read(ORDERS, "a") is not None
+    with pytest.raises(Exception, match="blocked"):
+        database.backend.purge("orders", NEVER)
+
+
+def test_a_repeated_write_is_recognized_after_another_has_replaced_it(
+    server: str, name: str, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = Database("shop", open_backend(f"{server}/{name}", 1), time.time)
+    version = put(database, "a", total=1)
+    backend: Any = database.backend
+    bulk = backend._bulk
+
+    def during_a_failover(actions: Any) -> Any:
+        bulk(actions)
+        put(other, "a", total=3)
+        return bulk(actions)
+
+    monkeypatch.setattr(backend, "_bulk", during_a_failover)
+
+    assert database.write(ORDERS, "a", '{"total":2}', "update", version, None) > version
+    assert other.count(ORDERS, {"total": 3}) == 1
+
+
+def test_opensearch_avoids_a_frozen_server(
+    opensearch: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_opensearch, "REQUEST_TIMEOUT", 3.0)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        backend = open_backend(f"{opensearch},127.0.0.1:{frozen.getsockname()[1]}/frozen", 1)
+        for _ in range(2):
+            with suppress(Exception):
+                backend.time()
+
+        assert all(backend.time() for _ in range(4))
