@@ -22,12 +22,16 @@ from microos.kv._memory.bucket import (
     find_buckets,
 )
 from microos.kv._memory.driver import StoreDriver
+from microos.ring.entry import is_evictable, is_tombstone
 
 if TYPE_CHECKING:
     from microos.kv._engines.bucket import BucketEngines
     from microos.kv._engines.markers import BucketMarkers
 
 T = TypeVar("T")
+
+CACHE_SAMPLE = 16
+"""How many of a bucket's keys are read to find out whether it is a cache."""
 
 
 class Buckets:
@@ -123,6 +127,25 @@ class Buckets:
             embedded = self._embedded_bucket(options, durable=False)
         external = self._engines.bucket(options, None, durable=was_durable and to_engine)
         return (embedded, external) if to_engine else (external, embedded)
+
+    async def unmoved_in_memory(self, wait: float) -> list[str]:
+        """Return the external buckets that still have keys in the ring, other than caches."""
+        if self._engines is None:
+            return []
+        names = await find_buckets(self.driver, self._kernel.access, self.driver.deadline_after(wait))
+        unmoved = []
+        for name in filter(self.is_external, names):
+            if name in self.durable.declared.names:
+                continue
+            options = BucketOptions(name, Any, None, "quorum", self.timeout)
+            bucket = self._embedded_bucket(options, durable=False)
+            keys = (await bucket._scan_page(b"", b"", wait)).names[:CACHE_SAMPLE]
+            entries = await bucket._read_all(keys, consistency_one=False, wait=wait)
+            live = [each for each in entries if each is not None and not is_tombstone(each)]
+            # Only its keys say that a bucket is a cache, and a few of a cache's aren't evictable.
+            if 2 * sum(map(is_evictable, live)) < len(live):
+                unmoved.append(name)
+        return unmoved
 
     async def names(self, wait: float, problems: list[str] | None = None) -> list[str]:
         """Return the names of the non-empty buckets, as described in `Kv.buckets`."""

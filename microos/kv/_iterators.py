@@ -292,8 +292,8 @@ class KeyWatch(ClosableIterator[S]):
             try:
                 entry = await self._read()
             except UnavailableError as error:
-                # A watch keeps trying through an outage, but ends when its own node stops.
-                if error.reason == "stopped":
+                # A watch keeps trying through an outage, but not if only an operator can end it.
+                if error.reason in ("stopped", "misplaced"):
                     raise
                 await self._sleep(WATCH_RETRY_DELAY)
                 continue

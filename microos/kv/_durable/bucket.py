@@ -98,8 +98,7 @@ class DurableBucket(Bucket[T]):
         if location is None or (location != CLUSTER and not self._is_for_move):
             location = await store.current_location(self.name, deadline)  # Ours may be stale.
         is_declared = location is not None
-        if location not in (None, CLUSTER) and not self._is_for_move:
-            raise unmoved_error(self.name, location, expected=CLUSTER)
+        self._require_in_cluster()
         if writes or not is_declared:
             what = f"a key in the durable bucket {self.name!r}"
             await self._kernel.log.require_data_dirs(what, self._time_left(deadline))
@@ -108,6 +107,12 @@ class DurableBucket(Bucket[T]):
             if writes:
                 await self._declare(deadline)
         return deadline
+
+    def _require_in_cluster(self) -> None:
+        """Reads check this afterward too, because a move may have taken their keys meanwhile."""
+        location = self._store.declared.location_of(self.name)
+        if location not in (None, CLUSTER) and not self._is_for_move:
+            raise unmoved_error(self.name, location, expected=CLUSTER)
 
     async def _declare(self, deadline: float) -> None:
         """Threads: node only."""
@@ -185,7 +190,9 @@ class DurableBucket(Bucket[T]):
         with self._span("get" if len(keys) == 1 else "get_many"):
             deadline = await self._begin(wait, writes=False)
             names = [self._prefix + key for key in keys]
-            return await self._store.get(names, self._time_left(deadline))
+            entries = await self._store.get(names, self._time_left(deadline))
+            self._require_in_cluster()
+            return entries
 
     @in_caller
     async def _write(
@@ -210,7 +217,7 @@ class DurableBucket(Bucket[T]):
         with self._span("delete" if value is None else "put"):
             deadline = await self._begin_write(wait)
             name = self._prefix + key
-            write = DurableWrite(items=((name, value),), ttl=ttl_ms, condition=required_version)
+            write = DurableWrite(items=((name, value),), ttl=ttl_ms, condition=required_version, is_for_move=self._is_for_move)
             (new_version,) = await _commit(self._store, write, deadline)
             return new_version
 
@@ -223,7 +230,7 @@ class DurableBucket(Bucket[T]):
             deadline = await self._begin_write(wait)
             items = [(self._prefix + key, value) for key, value in values]
             for batch, _ in batches(items, limits.KV_DURABLE_BATCH_BYTES):
-                write = DurableWrite(tuple(batch), ttl_ms)
+                write = DurableWrite(tuple(batch), ttl_ms, is_for_move=self._is_for_move)
                 try:
                     results += await _commit(self._store, write, deadline)
                 except MicroosError as error:
@@ -297,6 +304,7 @@ class DurableBucket(Bucket[T]):
             deadline = await self._begin(wait, writes=False)
             last = self._prefix + after if after else b""
             names = await self._store.scan(self._prefix + prefix, last, deadline)
+            self._require_in_cluster()
         keys = [name.removeprefix(self._prefix) for name in names]
         return ScanPage(keys, len(keys) < limits.KV_BULK_KEYS)
 

@@ -21,6 +21,8 @@ Invariants:
 - A key is *contended* for a while after an update of it has lost a race. Its increments are then
   turned away, and its updates queue for their turns (`store.py`). An increment can't conflict,
   so a busy counter would otherwise starve every `update` and `expire` of that key.
+- A bucket is *sealed* during a move, and after one to an engine. A node checks a
+  bucket's location before it submits a write, which could otherwise arrive after the move.
 
 Threads: node only.
 """
@@ -35,7 +37,7 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, encode, encode_in_parts
 from microos._base.types import SessionId, pack_position, unpack_position
-from microos.errors import LimitError, RejectedError
+from microos.errors import LimitError, RejectedError, UnavailableError
 from microos.kv._durable.ttl_clock import EpochTerm, RecordWallClock, ResumeTtlClock, TtlClock
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import DeferrableEvent, TypedStateMachine
@@ -99,6 +101,8 @@ class DurableWrite(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """
     is_update: bool = False
     """Whether a conflict makes the key contended."""
+    is_for_move: bool = False
+    """Whether to apply it even if the bucket is sealed."""
 
 
 class DurableIncrement(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -116,6 +120,11 @@ class DurableTick(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Advance the state machine's clock, and apply the leader's quota setting."""
 
     quota: Annotated[int, msgspec.Meta(ge=0, le=limits.KV_DURABLE_QUOTA_MAX)]
+
+
+class SealDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    bucket: _Bucket
+    is_sealed: bool
 
 
 class DurableWritten(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -138,7 +147,7 @@ class DurableCounted(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The counter's new value, or None if the key is contended and nothing was added."""
 
 
-Command = DurableWrite | DurableIncrement | DurableTick | RecordWallClock | ResumeTtlClock
+Command = DurableWrite | DurableIncrement | DurableTick | RecordWallClock | ResumeTtlClock | SealDurableBucket
 Result = DurableWritten | DurableCounted | DurableConflict | TtlClockPaused
 
 
@@ -162,6 +171,7 @@ class _DurableSnapshot(msgspec.Struct, frozen=True, array_like=True):
     clock_term: EpochTerm = (0, 0)
     wall_offsets: list[tuple[str, int]] = []
     contended: list[tuple[bytes, _Number]] = []
+    sealed: list[bytes] = []
 
 
 class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
@@ -182,6 +192,7 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         self.quota = state.quota
         self.contended = dict(state.contended)
         """Until when each contended key remains so, in milliseconds on `clock`, earliest first."""
+        self._sealed = dict.fromkeys(state.sealed)
         self._entries = entries = dict(zip(state.names, state.entries, strict=False))
         self._names: Any = SortedList(entries)
         self._expiries: Any = SortedList(
@@ -202,6 +213,7 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             clock_term=self.clock.term,
             wall_offsets=list(self.clock.offsets.items()),
             contended=list(self.contended.items()),
+            sealed=list(self._sealed),
         )
 
     def snapshot_parts(self) -> Iterable[bytes]:
@@ -220,6 +232,9 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         self.revision = pack_position(stamp.epoch, stamp.index)
         self._log_time = log_time
 
+        if isinstance(command, SealDurableBucket):
+            events.append(DurableKeysTouched(tuple(self._remove_expired())))
+            return self._seal(command)
         if not isinstance(command, (DurableWrite, DurableIncrement)):
             return self._execute_clock_command(command, stamp, events)
 
@@ -227,6 +242,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         touched = self._remove_expired()
         self._forget_old_conflicts()
         try:
+            if self._sealed:
+                self._require_unsealed(command)
             if not may_write:
                 events.append(TtlClockPaused())  # This asks the leader to resume the clock.
                 return TtlClockPaused()
@@ -257,6 +274,28 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         self._forget_old_conflicts()
         events.append(DurableKeysTouched(tuple(expired)))
         return DurableWritten(self.revision) if is_applied else TtlClockPaused()
+
+    def _seal(self, command: SealDurableBucket) -> Result:
+        self._sealed.pop(command.bucket.encode(), None)
+        if command.is_sealed:
+            self._sealed[command.bucket.encode()] = None
+        if len(self._sealed) > limits.KV_DURABLE_BUCKETS_MAX:
+            del self._sealed[next(iter(self._sealed))]
+        return DurableWritten(self.revision)
+
+    def _require_unsealed(self, write: DurableWrite | DurableIncrement) -> None:
+        if isinstance(write, DurableIncrement):
+            names = [write.name]
+        else:
+            names = [] if write.is_for_move else [name for name, _ in write.items]
+        for name in names:
+            bucket, _, _ = name.partition(SEPARATOR)
+            if bucket in self._sealed:
+                raise UnavailableError(
+                    f"nothing was written, because bucket {bucket.decode()!r} is being moved; "
+                    "let `microos kv move` finish, or run it again",
+                    reason="misplaced",
+                )
 
     def _may_write(self, write: DurableWrite | DurableIncrement, stamp: CommandStamp) -> bool:
         """Return False if the write's outcome could depend on a clock that is still paused."""
@@ -441,6 +480,17 @@ class DeclareDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
     location: _Location = CLUSTER
     replaces: _Location | None = None
     """A name that is already reserved keeps its location, unless it is this one."""
+    marker: _Version | None = None
+    """The version of the bucket's marker on the engine. Format 6 and earlier recorded none."""
+
+
+class RecordBucketMarker(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Record a marker for a bucket that has none, or with None, forget the one that it has."""
+
+    bucket: _Bucket
+    location: _Location | None
+    """The location that the bucket must have, which is None for an in-memory one."""
+    marker: _Version | None
 
 
 class ReleaseDurableBuckets(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -453,11 +503,20 @@ class DurableBucketsReleased(msgspec.Struct, frozen=True):
     """Some names are no longer reserved."""
 
 
-NamesCommand = DeclareDurableBucket | ReleaseDurableBuckets
+class DurableBucketMoved(msgspec.Struct, frozen=True):
+    """A reserved name has a new location."""
 
 
-_NamesState = list[str | tuple[str, str]]
-"""Each name, with its location unless that is the cluster."""
+NamesCommand = DeclareDurableBucket | ReleaseDurableBuckets | RecordBucketMarker
+
+
+class _MarkerRecord(msgspec.Struct, frozen=True):
+    bucket: _Bucket
+    version: _Version
+
+
+_NamesState = list[str | tuple[str, str] | _MarkerRecord]
+"""Each name, with its location unless that is the cluster, and then the markers."""
 
 
 class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState]):
@@ -476,6 +535,9 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         """The reserved names. The set is replaced, never mutated, so reading it is thread-safe."""
         self.external: dict[str, str] = {}
         """The location of each of those buckets whose keys aren't all in the cluster."""
+        self.markers: dict[str, bytes] = {}
+        """The version of the marker (`kv/_engines/markers.py`) of each of those, and of each
+        in-memory bucket whose move hasn't finished. Any thread may look one up."""
         self.departures = 0
         """Increases whenever a bucket may have left an engine. It isn't replicated."""
 
@@ -500,6 +562,11 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
             events.append(DurableBucketsReleased())
             return written
 
+        if isinstance(command, RecordBucketMarker):
+            if self.location_of(command.bucket) == command.location:
+                self._record_marker(command)
+            return written
+
         if command.bucket not in self.names and len(self.names) >= limits.KV_DURABLE_BUCKETS_MAX:
             raise LimitError(
                 f"the cluster has reached the limit of {limits.KV_DURABLE_BUCKETS_MAX} durable "
@@ -509,6 +576,12 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
             )
         if self.location_of(command.bucket) in (None, command.replaces):
             self.departures += command.bucket in self.external
+            if command.bucket in self.names:
+                events.append(DurableBucketMoved())
+            if command.marker is None:
+                self.markers.pop(command.bucket, None)
+            else:
+                self.markers[command.bucket] = command.marker
             if command.location == CLUSTER:
                 self.external.pop(command.bucket, None)
             else:
@@ -516,14 +589,27 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         self.names |= {command.bucket}
         return written
 
+    def _record_marker(self, command: RecordBucketMarker) -> None:
+        if command.marker is None:
+            self.markers.pop(command.bucket, None)
+        elif len(self.markers) < limits.KV_DURABLE_BUCKETS_MAX:
+            self.markers.setdefault(command.bucket, command.marker)
+        else:
+            raise LimitError("too many moves of buckets are unfinished; finish them", reason="count")
+
     def dump(self) -> _NamesState:
         external = self.external
-        return [(name, external[name]) if name in external else name for name in sorted(self.names)]
+        return [
+            *((name, external[name]) if name in external else name for name in sorted(self.names)),
+            *(_MarkerRecord(*each) for each in sorted(self.markers.items())),
+        ]
 
     def load(self, state: _NamesState) -> None:
         self.departures += 1
-        self.external = dict(each for each in state if not isinstance(each, str))
-        self.names = frozenset(each if isinstance(each, str) else each[0] for each in state)
+        records = [each for each in state if isinstance(each, _MarkerRecord)]
+        self.markers = {each.bucket: each.version for each in records}
+        self.external = dict(each for each in state if isinstance(each, tuple))
+        self.names = frozenset([*self.external, *(each for each in state if isinstance(each, str))])
 
     def check(self) -> None:
         assert self.external.keys() <= self.names

@@ -44,6 +44,7 @@ from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.errors import (
+    ConflictError,
     LimitError,
     MicroosError,
     NoQuorumError,
@@ -54,6 +55,7 @@ from microos.kv._durable.expiry import DurableExpiry
 from microos.kv._durable.state_machine import (
     CLUSTER,
     DeclareDurableBucket,
+    DurableBucketMoved,
     DurableConflict,
     DurableCounted,
     DurableIncrement,
@@ -65,7 +67,9 @@ from microos.kv._durable.state_machine import (
     Entry,
     Name,
     NamesCommand,
+    RecordBucketMarker,
     ReleaseDurableBuckets,
+    SealDurableBucket,
     TtlClockPaused,
 )
 from microos.raft.diagnostics import BecameLeader
@@ -233,7 +237,8 @@ class DurableStore:
             wait=POLL_WAIT,
         )
 
-        kernel.state_machines.register(self.declared, self._check_names_soon)
+        kernel.state_machines.register(self.declared, self._on_names_changed)
+        kernel.state_machines.keep_last_known(self.declared)
         kernel.telemetry.subscribe(BecameLeader, self._check_names_soon)
         kernel.state_machines.register(self.state_machine, self._on_event, members_only=True)
         kernel.state_machines.on_timeline_replaced(self._wake_all_watchers)
@@ -341,10 +346,10 @@ class DurableStore:
             await in_node(self._clock.sleep_until(retry_at))
 
     async def declare(
-        self, bucket: str, deadline: float, location: str = CLUSTER, replaces: str | None = None
+        self, bucket: str, deadline: float, location: str = CLUSTER, replaces: str | None = None, marker: bytes | None = None
     ) -> None:
         """Commit a `DeclareDurableBucket`. Raises the same errors as `submit`."""
-        command = DeclareDurableBucket(bucket, location, replaces)
+        command = DeclareDurableBucket(bucket, location, replaces, marker)
         try:
             await self._change_names(command, deadline)
         except LimitError as error:
@@ -359,29 +364,55 @@ class DurableStore:
         await self._kernel.log.barrier(timeout=deadline - self._clock.now())
         return self.declared.location_of(bucket)
 
-    async def relocate(self, bucket: str, location: str, wait: float) -> None:
-        """Record a new location for a bucket, if it is durable."""
+    async def relocate(
+        self, bucket: str, location: str, wait: float, marker: bytes | None = None
+    ) -> None:
+        """Record a durable bucket's new location, and its marker there."""
         deadline = self._clock.now() + wait
         previous = self.declared.location_of(bucket)
-        if previous not in (None, location):
-            await self.declare(bucket, deadline, location, replaces=previous)
-            await self.current_location(bucket, deadline)  # Update our own copy.
+        if location == CLUSTER:
+            await self.seal(bucket, False, wait)
+        await self.declare(bucket, deadline, location, previous, marker)
+        if await self.current_location(bucket, deadline) != location:
+            raise ConflictError(
+                f"another move has changed the location of bucket {bucket!r}; run one at a time"
+            )
+
+    async def seal(self, bucket: str, is_sealed: bool, wait: float) -> None:
+        """Make the log refuse the writes to a bucket, other than a move's, or accept them again."""
+        command = SealDurableBucket(bucket, is_sealed)
+        await self._kernel.log.execute(DurableStateMachine, command, timeout=wait)
+
+    async def record_marker(
+        self, bucket: str, location: str | None, marker: bytes | None, deadline: float
+    ) -> None:
+        """Commit a `RecordBucketMarker`, and wait until our own copy has it."""
+        await self._change_names(RecordBucketMarker(bucket, location, marker), deadline)
+        await self.current_location(bucket, deadline)
 
     async def require_on_engine(
-        self, bucket: str, engine: str, deadline: float, mark: Callable[[], Awaitable[None]]
+        self,
+        bucket: str,
+        engine: str,
+        deadline: float,
+        mark: Callable[[], Awaitable[bytes | None]] | None,
     ) -> None:
         """Raise `UnavailableError` unless a bucket's keys, if it has any, are on this engine.
 
-        If it has none, this calls `mark`, and then records the engine as its location.
+        Args:
+            mark: Writes a marker and returns its version. If this is given, and the cluster has no
+                keys of the bucket, then the engine is recorded as its location.
         """
         location = await self.current_location(bucket, deadline)
         is_empty = location is None or (
             location == CLUSTER and bucket not in (await self.usage(deadline)).buckets
         )
         if is_empty:
-            await mark()
+            if mark is None:
+                return
+            marker = await mark()
             try:
-                await self.declare(bucket, deadline, engine, replaces=location)
+                await self.declare(bucket, deadline, engine, location, marker)
             except UncertainError as error:  # The caller's own operation hasn't begun.
                 raise NoQuorumError(f"nothing was written: {error}") from error
             location = await self.current_location(bucket, deadline)
@@ -407,6 +438,11 @@ class DurableStore:
             await self._change_names(ReleaseDurableBuckets(released), deadline)
             emit = self._kernel.telemetry.emit
             log_event(emit, "info", "kv.bucket_names_released", count=len(released))
+
+    def _on_names_changed(self, event: object) -> None:
+        if isinstance(event, DurableBucketMoved):
+            self._wake_all_watchers()
+        self._check_names_soon()
 
     def _check_names_soon(self, event: object = None) -> None:
         if self._kernel.log.leads() and len(self.state_machine) and not self._is_checking_names:
@@ -656,7 +692,8 @@ def unmoved_error(bucket: str, location: str, expected: str) -> UnavailableError
         )
     return UnavailableError(
         f"bucket {bucket!r} is durable, and {problem}; {remedy}. If those keys are outdated or "
-        f"lost, run `{move} {'cluster' if expected == CLUSTER else 'engine'} --discard`"
+        f"lost, run `{move} {'cluster' if expected == CLUSTER else 'engine'} --discard`",
+        reason="misplaced",
     )
 
 

@@ -7,14 +7,33 @@ outcome separately, because a batch combines the operations of unrelated callers
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
-from microos.errors import MicroosError
+from microos.errors import MicroosError, UnavailableError
 
 COUNTER_MAX = 1 << 52
 """Engines only add integers up to this size, because Lua's numbers are floating-point."""
+
+
+class BucketMarker(NamedTuple):
+    """A key that only the server with a bucket's data has in this version. See `markers.py`."""
+
+    bucket: str
+    name: bytes
+    version: bytes
+
+
+def missing_marker_error(bucket: str) -> UnavailableError:
+    return UnavailableError(
+        f"the cluster has recorded which data belongs to bucket {bucket!r}, but the server in this "
+        "node's settings has no trace of it, so nothing was read or changed; correct the URL's "
+        "host, database and prefix, or restore the server's data. To change servers, move the "
+        "bucket through the cluster. To go on with only the keys that this server has, run "
+        f"`microos kv move {bucket} engine --discard`",
+        reason="misplaced",
+    )
 
 
 class BackendWrite(msgspec.Struct, frozen=True):
@@ -36,6 +55,8 @@ class BackendWrite(msgspec.Struct, frozen=True):
     """Whether an increment applies `ttl_ms` only if the counter has no TTL yet."""
     is_durable: bool = False
     """Whether the key belongs to a durable bucket."""
+    marker: BucketMarker | None = None
+    """If the server lacks it, write nothing, and report a `missing_marker_error`."""
 
 
 BackendOperation = bytes | BackendWrite
@@ -56,15 +77,25 @@ class BucketBackend(Protocol):
     """Whether the URL permits that even for buckets without `evict=True`."""
     batches_max: int | None = None
     """How many batches the workers may run concurrently, if connections are scarce."""
+    checks_markers: bool = False
+    """Whether it heeds `BackendWrite.marker`, which takes an atomic operation on two keys."""
 
     def ping(self) -> None:
         """Check the engine as `EngineMonitor.add` describes, and update the attributes."""
 
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
-        """Run independent operations in any order, and return their results in the given order."""
+        """Run independent operations, and return their results in the given order.
 
-    def execute_now(self, operation: BackendOperation, timeout: float) -> BackendResult:
+        They may run in any order, except that no read may precede an earlier one on its server.
+        """
+
+    def execute_now(
+        self, operation: BackendOperation, timeout: float, marker: BucketMarker | None = None
+    ) -> BackendResult:
         """Run one operation for a caller who waits in this thread, for `timeout` seconds at most.
+
+        Args:
+            marker: Like `BackendWrite.marker`, but for a read too.
 
         Raises:
             BlockingIOError: If that isn't possible. The operation is then left to `execute`.

@@ -35,18 +35,18 @@ from microos.errors import (
 )
 from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
-from microos.kv._durable.state_machine import DurableNames
 from microos.kv._durable.store import DurableStore
-from microos.kv._engines.backend import COUNTER_MAX, BackendResult
+from microos.kv._engines.backend import COUNTER_MAX, BackendResult, missing_marker_error
 from microos.kv._engines.client import (
     EngineClient,
     EngineRead,
     EngineRequest,
     EngineScan,
     EngineWrite,
+    marker_of,
 )
 from microos.kv._engines.markers import BucketMarkers
-from microos.kv._engines.primaries import Primaries
+from microos.kv._engines.primaries import LOG_WAIT, Primaries
 from microos.kv._memory.driver import StoreDriver, create_write_queue
 from microos.ring.entry import (
     NO_VERSION,
@@ -79,6 +79,8 @@ class BucketEngines:
         self.kernel = kernel
         self._primaries = primaries
         self.driver = driver
+        self.awaits_log = True
+        """Whether operations still wait for this node's first copy of the locations."""
         self._has_reported_near_cache = False
         self._clients_by_url: dict[str, EngineClient] = {}
         self._routes: list[tuple[str, EngineClient | None]] = []
@@ -107,7 +109,8 @@ class BucketEngines:
         if url == "cluster":
             return None
         if url not in self._clients_by_url:
-            self._clients_by_url[url] = EngineClient(self.kernel, setting, url)
+            primary = self._primaries.check_for(setting, "microos kv move BUCKET engine --discard")
+            self._clients_by_url[url] = EngineClient(self.kernel, setting, url, primary)
         engine_client = self._clients_by_url[url]
         self.kernel.engines.add(setting, url, engine_client.backend.ping)
         return engine_client
@@ -130,7 +133,7 @@ class BucketEngines:
         durable: bool,
         evict: bool = False,
         near_cache: bool = False,
-    ) -> Bucket[Any]:
+    ) -> EngineBucket[Any]:
         """Return an external bucket. Only a move passes no `store` to check its location with."""
         engine_client = self.engine_client_of(options.name)
         assert engine_client is not None
@@ -201,7 +204,10 @@ class EngineBucket(Bucket[T]):
         self._driver = engines.driver
         self._engine_client = engine_client
         self._markers = engines.markers[engine_client]
+        self._engines = engines
         self._store = store
+        self.marker_of_move: bytes | None = None
+        """The marker to require if there is no `store` to look it up in."""
         self._is_durable = durable
         self._is_evictable = evict
 
@@ -225,40 +231,103 @@ class EngineBucket(Bucket[T]):
         self, path: DataPath | None, operation: str, request: EngineRequest, wait: float
     ) -> list[Any]:
         with self._span(operation):
-            if self._store is not None and self._may_be_elsewhere(self._store.declared):
-                deadline = self._clock.now() + wait
-                await in_node(self._require_keys_here(self._store, deadline))
-                wait = max(0.0, deadline - self._clock.now())
-            results = await self._engine_client.run(path, request, wait)
+            results = await self._run_where_recorded(path, request, wait)
             if operation in ("put_many", "delete_many"):
                 return results  # These report each key's error separately.
             return _checked(results)
 
-    def _may_be_elsewhere(self, declared: DurableNames) -> bool:
-        """Return whether we have to find out where the keys are. Thread-safe."""
+    async def _run_where_recorded(
+        self, path: DataPath | None, request: EngineRequest, wait: float
+    ) -> list[BackendResult]:
+        """Run a request, unless the bucket is durable and this server doesn't have its data."""
+        store = self._store
+        if store is None:
+            return await self._run_with_marker(path, request, self.marker_of_move, wait)
+        is_known, marker = self._known_marker(store)
+        if is_known:
+            return await self._run_with_marker(path, request, marker, wait)
+
+        # Only a write, or a read that finds something, makes this engine the bucket's location.
+        # Otherwise a look from a node with the wrong settings would lock out all the others.
+        deadline = self._clock.now() + wait
+        await in_node(self._locate(store, deadline, claims=isinstance(request, EngineWrite)))
+        is_known, marker = self._known_marker(store)
+        results = await self._run_with_marker(path, request, marker, self._time_left(deadline))
+        if not is_known and isinstance(request, EngineRead | EngineScan):
+            if any(isinstance(each, bytes) for each in results):
+                await in_node(self._locate(store, deadline, claims=True))
+        return results
+
+    def _run_with_marker(
+        self, path: DataPath | None, request: EngineRequest, marker: bytes | None, wait: float
+    ) -> Awaitable[list[BackendResult]]:
+        if marker is not None:
+            request = msgspec.structs.replace(request, marker=marker_of(self.name, marker))
+        return self._engine_client.run(path, request, wait)
+
+    def _time_left(self, deadline: float) -> float:
+        return max(0.0, deadline - self._clock.now())
+
+    def _known_marker(self, store: DurableStore) -> tuple[bool, bytes | None]:
+        """Return whether we can do without `_locate`, and the marker to require. Threads: any."""
+        declared = store.declared
         location = declared.location_of(self.name)
-        if location is None:  # A cache must not depend on the cluster's quorum.
-            return self._is_durable and declared.can_record(self.name)
+        marker = declared.markers.get(self.name)
+        if location is None:
+            if self._is_durable:
+                return not declared.can_record(self.name), None
+            # A cache must not depend on the cluster's quorum.
+            return self._kernel.log.is_ready or not self._engines.awaits_log, None
         if location != self._engine_client.kind:
-            return True
-        return self._is_durable and self._markers.found.get(self.name) != declared.departures
+            # A move may have begun since `_locate`, and then the marker is all that stops us.
+            return False, marker
+        if marker is not None:
+            return True, marker
+        departures, marker = self._markers.unrecorded.get(self.name, (None, None))
+        return departures == declared.departures, marker
 
-    async def _require_keys_here(self, store: DurableStore, deadline: float) -> None:
-        markers = self._markers
-        departures = store.declared.departures  # The bucket may move while we are checking.
+    async def _locate(self, store: DurableStore, deadline: float, *, claims: bool) -> None:
+        """Raise `UnavailableError` if the bucket's keys are elsewhere. Threads: node only."""
+        markers, declared = self._markers, store.declared
 
-        def time_left() -> float:
-            return max(0.0, deadline - self._clock.now())
+        if declared.location_of(self.name) is None and not self._is_durable:
+            # This node has just started, and can't tell yet whether the bucket is a cache.
+            patience = min(LOG_WAIT, self._time_left(deadline) / 2)
+            with suppress(UnavailableError):
+                await store.current_location(self.name, self._clock.now() + patience)
+            self._engines.awaits_log = False
+            if declared.location_of(self.name) is None:
+                return
 
-        async def mark() -> None:
-            await markers.add(self.name, time_left(), is_durable=self._is_durable)
+        async def mark() -> bytes | None:
+            wait = self._time_left(deadline)
+            version = await markers.add(self.name, wait, is_durable=self._is_durable)
+            return version if markers.are_kept else None
 
         # A recorded location needs no quorum, which the engine's buckets must not depend on.
-        if store.declared.location_of(self.name) != markers.kind:
-            await store.require_on_engine(self.name, markers.kind, deadline, mark)
-        if self._is_durable:
-            await markers.require(self.name, time_left())
-            markers.found[self.name] = departures
+        if declared.location_of(self.name) != markers.kind:
+            await store.require_on_engine(self.name, markers.kind, deadline, mark if claims else None)
+        if declared.location_of(self.name) == markers.kind and self.name not in declared.markers:
+            await self._adopt_marker(store, deadline)
+
+    async def _adopt_marker(self, store: DurableStore, deadline: float) -> None:
+        """Record the marker of a location that has none, like those of format 6.
+
+        Threads: node only.
+        """
+        markers = self._markers
+        departures = store.declared.departures  # The bucket may move while we are checking.
+        found = await markers.find(self.name, self._time_left(deadline))
+        if not markers.are_kept:
+            markers.unrecorded[self.name] = departures, None
+            return
+        if found is None:
+            raise missing_marker_error(self.name)
+        markers.unrecorded[self.name] = departures, found.version
+        patience = min(LOG_WAIT, self._time_left(deadline) / 2)
+        with suppress(MicroosError):  # The next process to start tries again.
+            until = self._clock.now() + patience
+            await store.record_marker(self.name, markers.kind, found.version, until)
 
     def _write_request(
         self,
@@ -378,11 +447,11 @@ class EngineBucket(Bucket[T]):
 
     async def _wait_for_newer(self, key: bytes, known: bytes) -> bytes:
         request = EngineRead(self.name, self._is_durable, (key,))
-        with suppress(UnavailableError):  # The watch's next read fails too, and is retried.
+        with suppress(UnavailableError):  # The watch's next read fails too.
             for polls in count():
                 await self._sleep(WATCH_BACKOFF.delay(polls))
                 self._check("kv.read")
-                (entry,) = _checked(await self._engine_client.run(None, request, self._timeout))
+                (entry,) = _checked(await self._run_where_recorded(None, request, self._timeout))
                 if _live_version(entry) != _live_version(known):
                     break
         return b""

@@ -9,6 +9,9 @@ worker threads do all the I/O. A worker takes everything that is queued, which u
 both the thread switch and the round trip over dozens of operations. A caller that blocks has
 nothing to amortize them over, so it makes the round trip itself if the backend allows that.
 
+A request with a marker (`markers.py`) ends with a read of that key, and fails unless it is there.
+Most backends check it as part of each write instead, so that a wrong server isn't changed.
+
 A version is the Unix time in microseconds followed by 64 random bits. Versions are therefore never
 reused, even after a key has been deleted or the engine has lost its data.
 """
@@ -38,6 +41,7 @@ from microos._kernel.execution.blocking_scheduler import BlockingScheduler
 from microos._kernel.execution.scheduler import Scheduler, Waiter
 from microos._kernel.kernel import Kernel
 from microos.errors import (
+    ConflictError,
     MicroosError,
     OverloadedError,
     RejectedError,
@@ -49,11 +53,17 @@ from microos.kv._engines.backend import (
     BackendOperation,
     BackendResult,
     BackendWrite,
+    BucketMarker,
     OrderedBackend,
     UnorderedBackend,
+    missing_marker_error,
 )
+from microos.kv._engines.primaries import PrimaryCheck
 from microos.kv._memory.coordinator import stopped_error
+from microos.ring.entry import version_of
 from microos.settings import Settings
+
+MARKERS_BUCKET = "microos.durable"
 
 WORKERS = 4
 """The threads that read and write keys, each with at most one connection per server."""
@@ -71,6 +81,7 @@ result of a pass that took over `SLOW_LISTING` seconds is reused for `LISTING_RE
 class _Subject(msgspec.Struct, frozen=True, kw_only=True):
     subject: str = ""
     """The bucket that errors name, if the request is only made for its sake."""
+    marker: BucketMarker | None = None
 
 
 class _BucketRequest(_Subject, frozen=True):
@@ -142,11 +153,12 @@ class EngineClient:
         SettingsError: If the URL is invalid, or its extra isn't installed.
     """
 
-    def __init__(self, kernel: Kernel, setting: str, url: str) -> None:
+    def __init__(self, kernel: Kernel, setting: str, url: str, primary: PrimaryCheck) -> None:
         self._kernel = kernel
         self._setting = setting
         self.kind = engine_kind(url)
-        self.backend = open_bucket_backend(setting, url, kernel.settings)
+        self.primary = primary
+        self.backend = open_bucket_backend(setting, url, kernel.settings, primary)
         self.page_size = limits.KV_ENGINE_PAGE
         """The number of keys on each page of a scan but the last."""
         if isinstance(self.backend, OrderedBackend):
@@ -201,7 +213,7 @@ class EngineClient:
         if is_blocking and wait > 0 and _has_one_key(request):
             (operation,) = _operations_of(request, self._random)
             try:
-                return [backend.execute_now(operation, wait)]
+                return [backend.execute_now(operation, wait, request.marker)]
             except BlockingIOError:
                 pass  # Nothing has happened, so a worker takes over.
             except TimeoutError:
@@ -271,9 +283,10 @@ class EngineClient:
         is_increment = request.amount is not None
         if is_increment or any(value is not None for _, value in request.values):
             raise RejectedError(
-                f"bucket {request.bucket!r} wasn't opened with evict=True, but {self._setting} "
-                "evicts values when it is full. Set `maxmemory-policy noeviction` in Redis, start "
-                "memcached with -M, or add `?evict=true` to the URL to accept the loss of any key",
+                f"bucket {request.subject or request.bucket!r} wasn't opened with evict=True, but "
+                f"{self._setting} evicts values when it is full. Set `maxmemory-policy noeviction` "
+                "in Redis, start memcached with -M, or add `?evict=true` to the URL to accept the "
+                "loss of any key",
                 reason="may_evict",
             )
 
@@ -283,14 +296,17 @@ class EngineClient:
         """Run the queued jobs in batches, until the queue yields None."""
         job = self._jobs.get()
         while job is not None:
-            ends: list[tuple[_Job, int]] = []
+            ends: list[tuple[_Job, int, bool]] = []
             operations: list[BackendOperation] = []
             # Add the jobs that are already queued to the batch, without waiting for more.
             with suppress(Empty):
                 while job is not None:
                     if job.claim():  # Otherwise its caller has given up, and it mustn't be sent.
                         operations += _operations_of(job.request, self._random)
-                        ends.append((job, len(operations)))
+                        reads_marker = self._must_read_marker(job.request)
+                        if reads_marker:
+                            operations.append(job.request.marker.name)
+                        ends.append((job, len(operations), reads_marker))
                     if len(operations) >= limits.KV_BULK_KEYS:
                         break
                     job = self._jobs.get_nowait()
@@ -299,8 +315,18 @@ class EngineClient:
                 job = self._jobs.get()
         self.backend.close()
 
-    def _execute(self, operations: list[BackendOperation], ends: list[tuple[_Job, int]]) -> None:
-        """Run a batch. `ends` pairs each job with the index that follows its last operation."""
+    def _must_read_marker(self, request: EngineRequest) -> bool:
+        is_checked = isinstance(request, EngineWrite) and self.backend.checks_markers
+        return request.marker is not None and not is_checked
+
+    def _execute(
+        self, operations: list[BackendOperation], ends: list[tuple[_Job, int, bool]]
+    ) -> None:
+        """Run a batch.
+
+        Args:
+            ends: Each job, the index after its last operation, and whether that reads its marker.
+        """
         try:
             results = self.backend.execute(operations)
         except Exception as error:  # A bug in the client library must not kill the worker.
@@ -311,8 +337,11 @@ class EngineClient:
         # Group the outcomes by their callers' threads, so that each is woken only once.
         finished: dict[Any, list[tuple[_Job, object]]] = {}
         start = 0
-        for job, end in ends:
-            finished.setdefault(job.post, []).append((job, results[start:end]))
+        for job, end, reads_marker in ends:
+            own = results[start:end]
+            if reads_marker and (error := _marker_problem(job.request, own.pop())):
+                own = [each if _is_definite(each) else error for each in own]
+            finished.setdefault(job.post, []).append((job, own))
             start = end
         for post, outcomes in finished.items():
             post(partial(_settle, outcomes))
@@ -327,6 +356,9 @@ class EngineClient:
                     outcome = self._ping_once()
                 else:
                     outcome = self._scan(job) if job.request.bucket else self._list_buckets()
+                    if marker := job.request.marker:
+                        (found,) = self.backend.execute([marker.name])
+                        outcome = _marker_problem(job.request, found) or outcome
             except MicroosError as error:
                 outcome = error
             except Exception as error:
@@ -399,6 +431,32 @@ def _settle(outcomes: list[tuple[_Job, object]]) -> None:
             job.waiter.settle(outcome)
 
 
+def marker_of(bucket: str, version: bytes) -> BucketMarker:
+    return BucketMarker(bucket, _prefix_of(MARKERS_BUCKET) + bucket.encode(), version)
+
+
+def _marker_problem(request: EngineRequest, found: BackendResult) -> MicroosError | None:
+    """Return why a request's results don't count, given the read of its marker that followed it."""
+    assert request.marker is not None
+    if isinstance(found, MicroosError):
+        error = found
+    elif version_of(found) != request.marker.version:
+        error = missing_marker_error(request.bucket)
+    else:
+        return None
+    if not isinstance(request, EngineWrite):
+        return error
+    return UncertainError(
+        f"bucket {request.bucket!r}: the write may have been applied, but the server couldn't be "
+        "confirmed to have the bucket's data; read the key"
+    )
+
+
+def _is_definite(result: BackendResult) -> bool:
+    """Return whether a result is an error that says nothing about the stored data."""
+    return isinstance(result, MicroosError) and not isinstance(result, ConflictError)
+
+
 def _has_one_key(request: EngineRequest) -> TypeGuard[EngineRead | EngineWrite]:
     if isinstance(request, EngineScan):
         return False
@@ -416,6 +474,7 @@ def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterato
         request.amount,
         request.keeps_expiry,
         request.is_durable,
+        request.marker,
     )
     return (
         BackendWrite(bucket_prefix + key, value, stamp + random.randbytes(8), *options)
@@ -430,23 +489,26 @@ def _prefix_of(bucket: str) -> bytes:
 
 
 def open_bucket_backend(
-    setting: str, url: str, settings: Settings
+    setting: str, url: str, settings: Settings, primary: PrimaryCheck | None = None
 ) -> OrderedBackend | UnorderedBackend:
     # Staging and production must not share their buckets just because they share a server.
     prefix = f"microos:{quote(settings.cluster, safe='')}:kv:"
     extra = engine_kind(url)
     kind: Any
+    options: dict[str, Any] = {}
     try:
         if extra == "memcached":
             from microos.kv._engines.memcached import MemcachedBackend as kind
         elif extra == "postgresql":
             from microos.kv._engines.postgresql import PostgreSQLBackend as kind
+
+            options["primary"] = primary
         else:
             from microos.kv._engines.redis import RedisBackend as kind
     except ImportError as error:
         raise SettingsError([missing_extra(f"{setting}: this backend", extra)]) from error
     try:
-        backend: OrderedBackend | UnorderedBackend = kind(url, settings.kv.timeout, prefix)
+        backend: OrderedBackend | UnorderedBackend = kind(url, settings.kv.timeout, prefix, **options)
     except ValueError:  # The exception's message may contain part of the password.
         raise SettingsError([f"{setting}: invalid URL; expected {kind.syntax}"]) from None
     return backend

@@ -1,20 +1,33 @@
-"""Keeps a key on an engine for each durable bucket that lives there.
+"""Keeps a key on an engine for each durable bucket that lives there, which identifies its data.
 
-The cluster records only the kind of engine that a bucket is on (`DurableNames`), because nodes may
-reach one server under different URLs. But another server of that kind, or the same one after it has
-lost its table, would make the bucket look empty. So the bucket's marker is written before the
-cluster records the engine. Each process looks for it before its first operation, and again after a
-move, which may have ended on another server of the same kind.
+An address says nothing about the data behind it. Nodes may reach one server under different URLs,
+and one URL may lead to another server, or to the same one after it has lost its keys. So a bucket
+has a *marker* among those keys, which a dump or a replica takes along. The cluster records the
+marker's version (`DurableNames`), which is never reused, and every operation on the bucket requires
+that version in its own round trip (`client.py`).
+
+An in-memory bucket only has a marker while it is being moved, so a cache may restart empty.
 """
 
 from __future__ import annotations
 
-from microos.errors import MicroosError, UnavailableError, UncertainError
-from microos.kv._engines.client import EngineClient, EngineRead, EngineWrite
+from typing import NamedTuple
 
-MARKERS_BUCKET = "microos.durable"
+from msgspec.structs import replace
 
-_TRUE = b"\xc3"  # In MessagePack.
+from microos._base.encoding.codec import encode
+from microos.errors import ConflictError, MicroosError, UnavailableError, UncertainError
+from microos.kv._engines.client import MARKERS_BUCKET, EngineClient, EngineRead, EngineWrite
+from microos.ring.entry import NO_VERSION, value_of, version_of
+
+
+class FoundMarker(NamedTuple):
+    version: bytes
+    value: bytes
+
+    def continues(self, recorded: bytes) -> bool:
+        """Return whether this is the recorded marker, or what `BucketMarkers.seal` made of it."""
+        return self.version == recorded or self.value == encode(recorded)
 
 
 class BucketMarkers:
@@ -23,40 +36,53 @@ class BucketMarkers:
     def __init__(self, engine_client: EngineClient) -> None:
         self._engine_client = engine_client
         self.kind = engine_client.kind
-        self.found: dict[str, int] = {}
-        """`DurableNames.departures` when each marker was last found. Any thread may read this."""
+        self.primary = engine_client.primary
+        self.unrecorded: dict[str, tuple[int, bytes | None]] = {}
+        """For each bucket that is recorded here without a marker, `DurableNames.departures` when we
+        looked for one, and the version that we found. Any thread may read this."""
 
-    async def exists(self, bucket: str, wait: float) -> bool:
+    @property
+    def are_kept(self) -> bool:
+        """Whether the server keeps its keys, so that a missing marker is news of a loss."""
+        backend = self._engine_client.backend
+        return not (backend.evicts or backend.volatility)
+
+    async def find(self, bucket: str, wait: float) -> FoundMarker | None:
         request = EngineRead(MARKERS_BUCKET, False, (bucket.encode(),), subject=bucket)
-        return await self._run(bucket, request, wait) is not None
+        entry = await self._run(bucket, request, wait)
+        return None if entry is None else FoundMarker(version_of(entry), value_of(entry))
 
-    async def require(self, bucket: str, wait: float) -> None:
-        """Raise `UnavailableError` unless this is the server that has a bucket's keys."""
-        # A server that evicts would drop a marker first, because it is hardly ever read.
-        if not await self.exists(bucket, wait) and not self._engine_client.backend.evicts:
-            raise UnavailableError(
-                f"bucket {bucket!r} is durable, and its keys are on {self.kind}, but the server in "
-                "this node's settings has no trace of it; correct the URL's host, database and "
-                "prefix, or restore the server's data. To change servers, move the bucket through "
-                "the cluster. If you accept that its keys are lost, run "
-                f"`microos kv move {bucket} engine --discard`"
-            )
+    async def add(
+        self, bucket: str, wait: float, *, is_durable: bool, is_evictable: bool = True
+    ) -> bytes:
+        """Return the version of a bucket's marker, which is written unless it exists.
 
-    async def add(self, bucket: str, wait: float, *, is_durable: bool = True) -> None:
-        """Write a marker. With `is_durable`, this fails if the server doesn't persist it."""
-        await self._write(bucket, _TRUE, is_durable, wait)
+        This fails if the server is unfit for keys with these properties.
+        """
+        request = _write_of(bucket, encode(True), NO_VERSION)
+        request = replace(request, is_durable=is_durable, is_evictable=is_evictable)
+        while True:
+            try:
+                return await self._write(request, wait)
+            except ConflictError:  # It is another node's, or was left by an earlier cluster.
+                if found := await self.find(bucket, wait):
+                    return found.version
+
+    async def seal(self, bucket: str, version: bytes, wait: float) -> bytes:
+        """Return a marker's new version, which makes the operations that are under way fail."""
+        return await self._write(_write_of(bucket, encode(version), version), wait)
 
     async def remove(self, bucket: str, wait: float) -> None:
-        await self._write(bucket, None, False, wait)
+        await self._write(_write_of(bucket, None, None), wait)
 
-    async def _write(self, bucket: str, value: bytes | None, is_durable: bool, wait: float) -> None:
-        values = ((bucket.encode(), value),)
-        request = EngineWrite(
-            MARKERS_BUCKET, is_durable, values, 0, None, is_evictable=True, subject=bucket
-        )
-        await self._run(bucket, request, wait)
+    async def _write(self, request: EngineWrite, wait: float) -> bytes:
+        version = await self._run(request.subject, request, wait)
+        assert version is not None
+        return version
 
-    async def _run(self, bucket: str, request: EngineRead | EngineWrite, wait: float) -> object:
+    async def _run(
+        self, bucket: str, request: EngineRead | EngineWrite, wait: float
+    ) -> bytes | None:
         try:
             (result,) = await self._engine_client.run(None, request, wait)
             if isinstance(result, MicroosError):
@@ -64,3 +90,8 @@ class BucketMarkers:
         except UncertainError as error:  # The caller's own operation hasn't begun.
             raise UnavailableError(f"no key of bucket {bucket!r} was written: {error}") from error
         return result
+
+
+def _write_of(bucket: str, value: bytes | None, condition: bytes | None) -> EngineWrite:
+    values = ((bucket.encode(), value),)
+    return EngineWrite(MARKERS_BUCKET, False, values, 0, condition, is_evictable=True, subject=bucket)

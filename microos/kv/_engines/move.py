@@ -4,8 +4,14 @@ Values are copied without being decoded, along with their remaining TTLs. A key 
 source only after the destination has acknowledged it, and only if it hasn't changed meanwhile, so
 an interrupted move loses nothing and can be repeated.
 
-A durable bucket only answers at its recorded location (`DurableNames`). From the first deletion
-until the source is empty, that is neither end, because each has only some of the keys.
+Before the first key is copied, the cluster records the marker of the engine's data (`markers.py`),
+and every later step requires it. So a move can't be continued on a server that lacks the keys that
+have already been moved, or that never had the remaining ones.
+
+A durable bucket only answers at its recorded location (`DurableNames`). From then until the source
+is empty, that is neither end, because each has only some of the keys. The source is sealed too,
+against the writes that are under way. Nothing stops the writers of an in-memory bucket, so a move
+only ends with a pass over the source that finds no key.
 """
 
 from __future__ import annotations
@@ -20,10 +26,13 @@ import trio
 
 from microos._base.failures.exceptions import MultiStepChange
 from microos._base.types import Version
-from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
+from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.kv._bucket import Bucket
 from microos.kv._buckets import Buckets
+from microos.kv._durable.bucket import DurableBucket
 from microos.kv._durable.state_machine import CLUSTER
+from microos.kv._engines.backend import missing_marker_error
+from microos.kv._engines.bucket import EngineBucket
 from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
 from microos.ring.scan import ScanPage
 
@@ -31,19 +40,35 @@ CONCURRENCY = 32
 
 BATCH_SIZE = 1000
 
+PASSES_MAX = 10
+"""How many passes over the source may find keys before we conclude that it still has a writer."""
+
 
 async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: float) -> None:
-    """Make a durable bucket answer at a move's destination, with the keys that are there now."""
+    """Make a bucket answer at a move's destination, with the keys that are there now."""
     store = buckets.durable
-    if await store.current_location(name, buckets.driver.deadline_after(wait)) is None:
-        raise RejectedError(f"--discard only applies to durable buckets, and {name!r} isn't one")
+    deadline = buckets.driver.deadline_after
+    is_durable = await store.current_location(name, deadline(wait)) is not None
     if not to_engine:  # The engine may be gone, so we leave its keys alone.
-        await store.relocate(name, CLUSTER, wait)
+        if is_durable:
+            await store.relocate(name, CLUSTER, wait)
+        elif name in store.declared.markers:
+            await store.record_marker(name, None, None, deadline(wait))
+        else:
+            raise RejectedError(f"bucket {name!r} is neither durable nor being moved; check its name")
         return
+
     # The marker comes first, so that nothing is deleted in favor of an engine that is unusable.
     markers = buckets.markers_of(name)
-    await markers.add(name, wait)
-    await store.relocate(name, markers.kind, wait)
+    if markers.kind == "postgresql":
+        await markers.primary.accept(wait)
+    marker = await markers.add(name, wait, is_durable=is_durable)
+    if is_durable:
+        await store.relocate(name, markers.kind, wait, marker if markers.are_kept else None)
+        await store.seal(name, True, wait)
+    else:
+        await store.record_marker(name, None, None, deadline(wait))
+        await markers.remove(name, wait)
     source, _ = buckets.ends_of_move(name, to_engine, durable=True)
     await source.delete_many(await source.list_keys(b"", timeout=wait), timeout=wait)
 
@@ -60,7 +85,12 @@ class BucketMove:
         self._markers = buckets.markers_of(name)
         self._engine = self._markers.kind
         self._both_ends = f"{CLUSTER} and {self._engine}"
-        self._was_durable = False
+        self._declared = buckets.durable.declared
+        self._marker: bytes | None = None
+        """The version that the engine's marker has, once `_close_source` has recorded it."""
+        self._passes = 0
+        self._is_pass_final = False
+        """Whether the source was closed when this pass began, and has had no key since."""
         self.source: Bucket[Any]
         self.destination: Bucket[Any]
         self._overwrite = overwrite
@@ -76,22 +106,88 @@ class BucketMove:
         """Open both ends. `durable` asks for a durable bucket in the cluster."""
         deadline = self._buckets.driver.deadline_after(self._wait)
         location = await self._buckets.durable.current_location(self._name, deadline)
-        self._was_durable = location is not None
         if location is not None and location not in (CLUSTER, self._engine, self._both_ends):
             raise RejectedError(
                 f"the keys of bucket {self._name!r} are on {location.split()[-1]}, not on "
                 f"{self._engine}; first move them to the cluster, on a node that has that setting"
             )
-        if location == self._engine:
-            await self._markers.require(self._name, self._wait)
-        elif location == CLUSTER and self._to_engine and not self._overwrite:
-            await self._reject_former_home()
         ends = self._buckets.ends_of_move(self._name, self._to_engine, durable)
         self.source, self.destination = ends
+        await self._find_marker()
+        if location == CLUSTER and self._to_engine and not self._overwrite:
+            await self._reject_former_home()
+
+    async def _find_marker(self) -> bytes | None:
+        """Return the version of the engine's marker, or raise if this is the wrong server."""
+        found = await self._markers.find(self._name, self._wait)
+        recorded = self._declared.markers.get(self._name)
+        location = self._declared.location_of(self._name)
+        if recorded is not None:
+            is_right = found is not None and found.continues(recorded)
+        elif found is not None or location in (None, CLUSTER):
+            is_right = True
+        elif location == self._both_ends:  # In format 6, a move wrote the marker last.
+            is_right = bool((await self._external._scan_page(b"", b"", self._wait)).names)
+        else:
+            is_right = not self._markers.are_kept
+        if is_right:
+            return None if found is None else found.version
+        if location == self._engine:
+            raise missing_marker_error(self._name)
+        raise UnavailableError(
+            f"a move of bucket {self._name!r} is unfinished, but the server in this node's "
+            "settings has no trace of it; finish it on the server that it began with, or restore "
+            "that server's data. If its keys are lost, go on with those in the cluster by running "
+            f"`microos kv move {self._name} cluster --discard`",
+            reason="misplaced",
+        )
+
+    @property
+    def _external(self) -> EngineBucket[Any]:
+        bucket = self.destination if self._to_engine else self.source
+        assert isinstance(bucket, EngineBucket)
+        return bucket
+
+    async def _close_source(self) -> None:
+        """Record that the move is under way, and stop a durable bucket's writers."""
+        store, name, wait = self._buckets.durable, self._name, self._wait
+        if isinstance(self.destination, DurableBucket):
+            await self.destination._begin(wait, writes=True)  # It reserves the name.
+        deadline = self._buckets.driver.deadline_after
+        is_durable = await store.current_location(name, deadline(wait)) is not None
+
+        await self._find_marker()
+        marker = await self._markers.add(name, wait, is_durable=is_durable and self._to_engine, is_evictable=not self._to_engine)
+        recorded = self._declared.markers.get(name, marker)
+        self._change.progress = "the move has begun"
+        if not is_durable:
+            await store.record_marker(name, None, recorded, deadline(wait))
+        else:
+            await store.relocate(name, self._both_ends, wait, recorded)
+            await store.seal(name, True, wait)
+            if marker == recorded and not self._to_engine:
+                marker = await self._markers.seal(name, marker, wait)
+        # This catches a loss before `add`, and a move that has begun on another server.
+        if await self._find_marker() != marker:
+            raise missing_marker_error(name)
+        self._marker = self._external.marker_of_move = marker
+
+    def _is_source_closed(self) -> bool:
+        # A concurrent move that finishes opens the bucket again.
+        is_recorded = self._name in self._declared.markers
+        location = self._declared.location_of(self._name)
+        return self._marker is not None and is_recorded and location in (None, self._both_ends)
+
+    def _has_arrived(self) -> bool:
+        """Return whether the log needs no change, provided that the source is empty."""
+        location = self._declared.location_of(self._name)
+        if location is None:
+            return self._name not in self._declared.markers
+        return location == (self._engine if self._to_engine else CLUSTER)
 
     async def _reject_former_home(self) -> None:
         """After a restore, the cluster has old keys, and moving them would undo later writes."""
-        if await self._markers.exists(self._name, self._wait):
+        if await self._markers.find(self._name, self._wait):
             move = f"microos kv move {self._name} engine"
             raise ConflictError(
                 f"bucket {self._name!r} has been on {self._engine} before, so one side is "
@@ -106,6 +202,8 @@ class BucketMove:
             batch = await self._next_batch()
             if not batch:
                 return False
+            if not self._is_source_closed():
+                await self._close_source()
             await self._move_concurrently(batch)
             return True
 
@@ -113,7 +211,8 @@ class BucketMove:
         """Let the bucket answer at the destination, or raise if not all of its keys are there."""
         # Finding nothing to move is no error, because an earlier run may have moved everything. But
         # if the destination has no keys either, the name is probably misspelled.
-        if not self.outcomes and not self._was_durable:
+        is_durable = self._declared.location_of(self._name) is not None
+        if not self.outcomes and not is_durable and self._marker is None:
             page = await self.destination._scan_page(prefix=b"", after=b"", wait=self._wait)
             if not page.names:
                 raise RejectedError(
@@ -126,15 +225,20 @@ class BucketMove:
                 f"{'engine' if self._to_engine else 'cluster'}, and were not moved; stop all "
                 "writers, and pass --overwrite to replace those values"
             )
-        store = self._buckets.durable
-        if store.declared.location_of(self._name) is None and not self._was_durable:
-            return
-        if self._to_engine:
-            await self._markers.add(self._name, self._wait)
-            await store.relocate(self._name, self._engine, self._wait)
-        else:
-            await store.relocate(self._name, CLUSTER, self._wait)
-            await self._markers.remove(self._name, self._wait)
+        store, name, wait = self._buckets.durable, self._name, self._wait
+        if is_durable and self._to_engine:
+            if self._marker is not None:
+                if await self._find_marker() != self._marker:
+                    raise missing_marker_error(name)
+                marker = self._marker if self._markers.are_kept else None
+                await store.relocate(name, self._engine, wait, marker)
+        elif is_durable:
+            await store.relocate(name, CLUSTER, wait)
+            await self._markers.remove(name, wait)
+        elif self._marker is not None:
+            await self._find_marker()
+            await store.record_marker(name, None, None, self._buckets.driver.deadline_after(wait))
+            await self._markers.remove(name, wait)
 
     async def _move_concurrently(self, batch: list[bytes]) -> None:
         keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.
@@ -166,7 +270,7 @@ class BucketMove:
     async def _next_batch(self) -> list[bytes]:
         """Take the next keys of the source, or return an empty list if there are none left."""
         while not self._page.names:
-            if self._page.is_last:
+            if self._page.is_last and not await self._begin_another_pass():
                 return []
             self._page = await self.source._scan_page(b"", self._after, self._wait)
         batch = self._page.names[:BATCH_SIZE]
@@ -174,15 +278,38 @@ class BucketMove:
         self._after = batch[-1]
         return batch
 
+    async def _begin_another_pass(self) -> bool:
+        """Go back to the first key, unless no writer can have added one behind our back."""
+        if self.outcomes["conflict"]:  # `finish` fails anyway, and those keys would come up again.
+            return False
+        if self._is_source_closed():
+            if self._is_pass_final:
+                return False
+        elif self._has_arrived() and (self._is_pass_final or not self.outcomes):
+            return False
+        elif not self._has_arrived():
+            await self._close_source()
+
+        self._passes += 1
+        if self._passes > PASSES_MAX:
+            raise ConflictError(
+                f"bucket {self._name!r} keeps getting new keys in the "
+                f"{'cluster' if self._to_engine else 'engine'}, so the move is incomplete; stop "
+                "its writers, and run the move again"
+            )
+        self._after = b""
+        self._is_pass_final = True
+        return True
+
     async def _move_key(self, key: bytes) -> str:
         """Move one key, and return the outcome."""
         entry = await self.source._read(key, consistency_one=False, wait=self._wait)
         if entry is None or is_tombstone(entry):
             return "absent"
+        self._is_pass_final = False
         if not await self._copy(key, entry):
             return "conflict"
         self._change.progress = "some keys have reached the destination"
-        await self._buckets.durable.relocate(self._name, self._both_ends, self._wait)
         # Without the condition, the delete would lose a write that came after the read above.
         copied_version = version_to_int(visible_version_of(entry))
         try:
