@@ -165,7 +165,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The names of the nodes that are starting or stopping, or did so within `STARTUP_GRACE`."""
     durable: DurableUsage = DurableUsage()
     unmoved_buckets: tuple[str, ...] = ()
-    """The buckets in `durable` that this node's settings assign to an external engine."""
+    """The buckets with keys in the cluster that this node's settings assign to an engine."""
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
     loss_window: float = DATA_LOSS_WINDOW
@@ -351,8 +351,9 @@ class _SnapshotReader:
         if self._kernel.log.has_leader:
             usage = await self._node.kv.durable_usage(timeout=self._timeout)
             self._fields["durable"] = usage
-            unmoved = filter(self._node.buckets.is_external, usage.buckets)
-            self._fields["unmoved_buckets"] = tuple(unmoved)
+            buckets = self._node.buckets
+            self._fields["unmoved_buckets"] = tuple(filter(buckets.is_external, usage.buckets))
+            self._fields["unmoved_buckets"] += (*await buckets.unmoved_in_memory(self._timeout),)
 
     async def _read_checks(self) -> None:
         failing = await self._node.reports.failing_checks(self._timeout)
