@@ -371,6 +371,7 @@ EXEMPT = {
     "it only touches tables whose size has a limit of its own": """
         AddPeering AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode
         ForgetProvided RecordProvided RecordRejection RefreshLogin Register RemovePeering
+        RecordBucketMarker SealDurableBucket
         ListDeadLetters ResolveDeadLetters ResolveFailing RevokeAccess ForgetTimelines RecordTimeline
     """,
     "only a restore submits it, which replaces the whole state and has a size limit of its own": """

@@ -167,6 +167,8 @@ class EngineClient:
         self._scans: SimpleQueue[_Job | None] = SimpleQueue()
         self._listing: tuple[list[bytes], float] = ([], -inf)
         """The names of the buckets, and the time until which they may be reused."""
+        self._last_found: dict[str, BucketMarker] = {}
+        """Each bucket's marker, if the last read of it has found it."""
         self._is_closed = False
         self._random = Random()  # Applications may give the global generator a fixed seed.
         kernel.tasks.on_start(self._run_workers)
@@ -208,6 +210,18 @@ class EngineClient:
         needs_evictable_bucket = backend.evicts and not backend.accepts_eviction
         if needs_evictable_bucket and isinstance(request, EngineWrite):
             self._require_evictable(request)
+
+        # A write that has to be checked afterward may change the wrong server, and is uncertain
+        # then. Look first, unless the marker was there a moment ago.
+        marker = request.marker
+        is_unchecked = isinstance(request, EngineWrite) and self._must_read_marker(request)
+        if marker and is_unchecked and self._last_found.get(marker.bucket) != marker:
+            deadline = kernel.runtime.clock.now() + wait
+            probe = EngineRead(request.bucket, request.is_durable, (b"",), marker=marker)
+            (result,) = await self._submit(path, probe, wait)
+            if isinstance(result, MicroosError):
+                raise result
+            wait = max(0.0, deadline - kernel.runtime.clock.now())
 
         is_blocking = path is not None and isinstance(path.scheduler, BlockingScheduler)
         if is_blocking and wait > 0 and _has_one_key(request):
@@ -339,12 +353,27 @@ class EngineClient:
         start = 0
         for job, end, reads_marker in ends:
             own = results[start:end]
-            if reads_marker and (error := _marker_problem(job.request, own.pop())):
+            if reads_marker and (error := self._marker_problem(job.request, own.pop())):
                 own = [each if _is_definite(each) else error for each in own]
             finished.setdefault(job.post, []).append((job, own))
             start = end
         for post, outcomes in finished.items():
             post(partial(_settle, outcomes))
+
+    def _marker_problem(self, request: EngineRequest, found: BackendResult) -> MicroosError | None:
+        """Return why a request's results don't count, given the read of its marker after it."""
+        marker = request.marker
+        assert marker is not None
+        if not isinstance(found, MicroosError) and version_of(found) == marker.version:
+            self._last_found[marker.bucket] = marker
+            return None
+        self._last_found.pop(marker.bucket, None)
+        if isinstance(request, EngineWrite):
+            return UncertainError(
+                f"bucket {marker.bucket!r}: the write may have been applied, but the server may "
+                "have lost the bucket's data; read the key"
+            )
+        return found if isinstance(found, MicroosError) else missing_marker_error(marker.bucket)
 
     def _work_on_scans(self) -> None:
         while (job := self._scans.get()) is not None:
@@ -358,7 +387,7 @@ class EngineClient:
                     outcome = self._scan(job) if job.request.bucket else self._list_buckets()
                     if marker := job.request.marker:
                         (found,) = self.backend.execute([marker.name])
-                        outcome = _marker_problem(job.request, found) or outcome
+                        outcome = self._marker_problem(job.request, found) or outcome
             except MicroosError as error:
                 outcome = error
             except Exception as error:
@@ -433,23 +462,6 @@ def _settle(outcomes: list[tuple[_Job, object]]) -> None:
 
 def marker_of(bucket: str, version: bytes) -> BucketMarker:
     return BucketMarker(bucket, _prefix_of(MARKERS_BUCKET) + bucket.encode(), version)
-
-
-def _marker_problem(request: EngineRequest, found: BackendResult) -> MicroosError | None:
-    """Return why a request's results don't count, given the read of its marker that followed it."""
-    assert request.marker is not None
-    if isinstance(found, MicroosError):
-        error = found
-    elif version_of(found) != request.marker.version:
-        error = missing_marker_error(request.bucket)
-    else:
-        return None
-    if not isinstance(request, EngineWrite):
-        return error
-    return UncertainError(
-        f"bucket {request.bucket!r}: the write may have been applied, but the server couldn't be "
-        "confirmed to have the bucket's data; read the key"
-    )
 
 
 def _is_definite(result: BackendResult) -> bool:

@@ -41,7 +41,9 @@ from microos.kv._engines.backend import (
     COUNTER_MAX,
     BackendOperation,
     BackendResult,
+    BucketMarker,
     UnorderedBackend,
+    missing_marker_error,
 )
 from microos.kv._engines.redis_connections import (
     Address,
@@ -75,8 +77,16 @@ A replica with `replica-read-only no` accepts the write. Only INFO would tell a 
 needs a permission and takes several times as long as the rest. `RedisPool.asks_role` covers that.
 """
 
+REQUIRE_MARKER = b"""
+if KEYS[2] and redis.call('GETRANGE', KEYS[2], 0, 15) ~= table.remove(ARGV) then
+    return redis.error_reply('NOMARKER the server lacks the data')
+end
+"""
+"""If a script has a second key, that is a `BucketMarker`, and the last argument is its version."""
+
 READ = (
     REQUIRE_PRIMARY
+    + REQUIRE_MARKER
     + b"""
 local value = redis.call('GET', KEYS[1])
 return value and {value, redis.call('PTTL', KEYS[1])}
@@ -85,10 +95,11 @@ return value and {value, redis.call('PTTL', KEYS[1])}
 
 WRITE_IF = (
     REQUIRE_PRIMARY
+    + REQUIRE_MARKER
     + b"""
 local found = redis.call('GETRANGE', KEYS[1], 0, 15)
 if found == '' then found = string.rep('\\0', 16) end
-if found == ARGV[1] then
+if found == ARGV[1] or ARGV[1] == '' then
     if ARGV[2] == '' then redis.call('DEL', KEYS[1])
     else redis.call('SET', KEYS[1], unpack(ARGV, 2)) end
 end
@@ -96,7 +107,7 @@ return found
 """
 )
 
-INCREMENT = REQUIRE_PRIMARY + (
+INCREMENT = REQUIRE_PRIMARY + REQUIRE_MARKER + (
     b"""
 local stored, count, expiry = redis.call('GET', KEYS[1]), 0, {unpack(ARGV, 4)}
 if stored then
@@ -288,13 +299,18 @@ class RedisBackend(UnorderedBackend):
         self.volatility: str | None = None
         """How the engine could lose data: empty if it can't, or None until a ping has succeeded."""
         self.evicts = False
+        self.checks_markers = False
         self._lacked_file: bool | None = None
         """Whether the last ping found a primary without a complete append-only file."""
 
     # Keys.
 
     def execute(self, operations: Sequence[BackendOperation]) -> list[BackendResult]:
-        batch = _RedisBatch(list(map(self._command, operations)))
+        markers = [
+            each.marker if self.checks_markers and not isinstance(each, bytes) else None
+            for each in operations
+        ]
+        batch = _RedisBatch(list(map(self._command, operations, markers)))
         pending: Sequence[int] = range(len(operations))
         for _ in range(ATTEMPTS_MAX):
             indexes_by_server: dict[Address, list[int]] = {}
@@ -311,22 +327,26 @@ class RedisBackend(UnorderedBackend):
             if not not_run:
                 break
             pending = not_run
-        return list(map(_result, operations, batch.replies))
+        return list(map(_result, operations, batch.replies, markers))
 
-    def execute_now(self, operation: BackendOperation, timeout: float) -> BackendResult:
+    def execute_now(self, operation: BackendOperation, timeout: float, marker: BucketMarker | None = None) -> BackendResult:
+        if marker is not None and not self.checks_markers:
+            raise BlockingIOError
         pool = self._pool_of(self._primary_of(operation))
-        reply = pool.try_command(self._command(operation), timeout)
+        reply = pool.try_command(self._command(operation, marker), timeout)
         if isinstance(reply, NoScriptError | AskError):  # `execute` knows how to try again.
             raise BlockingIOError
-        return _result(operation, reply)
+        return _result(operation, reply, marker)
 
-    def _command(self, operation: BackendOperation) -> Command:
+    def _command(self, operation: BackendOperation, marker: BucketMarker | None) -> Command:
         """Return the Redis command that performs an operation."""
         # The syntax for running a script is `EVALSHA DIGEST KEY_COUNT KEY ARGUMENTS...`.
+        key = self._prefix + (operation if isinstance(operation, bytes) else operation.name)
+        keys = (b"1", key) if marker is None else (b"2", key, self._prefix + marker.name)
+        last = () if marker is None else (marker.version,)
         if isinstance(operation, bytes):  # A read.
-            return b"EVALSHA", _READ, b"1", self._prefix + operation
+            return b"EVALSHA", _READ, *keys, *last
 
-        key = self._prefix + operation.name
         expiry: Command  # The options for SET, which the scripts pass on to it.
         if operation.ttl_ms is None:
             expiry = (b"KEEPTTL",)
@@ -337,17 +357,13 @@ class RedisBackend(UnorderedBackend):
 
         if operation.amount is not None:  # An increment.
             arguments = operation.version, operation.amount, int(operation.keeps_expiry)
-            return b"EVALSHA", _INCREMENT, b"1", key, *arguments, *expiry
+            return b"EVALSHA", _INCREMENT, *keys, *arguments, *expiry, *last
 
-        if operation.value is None:  # A delete, for which `WRITE_IF` takes empty data.
-            if operation.condition is not None:
-                return b"EVALSHA", _WRITE_IF, b"1", key, operation.condition, b"", *expiry
-            return b"DEL", key
-
-        data = operation.version + operation.value
-        if operation.condition is not None:
-            return b"EVALSHA", _WRITE_IF, b"1", key, operation.condition, data, *expiry
-        return b"SET", key, data, *expiry
+        # `WRITE_IF` takes empty data for a delete, and an empty condition for none.
+        data = b"" if operation.value is None else operation.version + operation.value
+        if operation.condition is not None or marker is not None:
+            return b"EVALSHA", _WRITE_IF, *keys, operation.condition or b"", data, *expiry, *last
+        return (b"SET", key, data, *expiry) if data else (b"DEL", key)
 
     def _primary_of(self, operation: BackendOperation) -> Address:
         slots = self._slots  # A ping in another thread may replace the map, so read it only once.
@@ -471,6 +487,7 @@ class RedisBackend(UnorderedBackend):
             self._pool_of(address).asks_role = self._may_be_writable_as_replica(address)
             if checks_permissions:
                 self._check_permissions(address)
+                self.checks_markers = self._has_one_shard(address)
             _require_primary(self._ask(address, *self._role_check))
             reports.append(self._inspect(address))
         return reports
@@ -480,6 +497,14 @@ class RedisBackend(UnorderedBackend):
             return False  # In a cluster, every replica redirects the commands that have a key.
         reply = self._ask(address, "CONFIG", "GET", "replica-read-only")
         return bool(reply != [b"replica-read-only", b"yes"])
+
+    def _has_one_shard(self, address: Address) -> bool:
+        """Return whether a script may use any two keys. A proxy can hide that there are shards."""
+        keys = [self._prefix + b"%d" % number for number in range(8)]
+        reply = self._ask(address, "EVAL", "return 1", len(keys), *keys)
+        if isinstance(reply, redis.ResponseError):
+            return False
+        return _checked(reply) == 1 and self._slots is None
 
     def _ping_error(self, error: redis.RedisError) -> MicroosError:
         cause = error.cause if isinstance(error, NotExecutedError) else error
@@ -720,9 +745,11 @@ def _require_primary(role_check_reply: Any) -> None:
         _checked(role_check_reply)
 
 
-def _result(operation: BackendOperation, reply: Any) -> BackendResult:
+def _result(operation: BackendOperation, reply: Any, marker: BucketMarker | None) -> BackendResult:
     """Convert the final reply to an operation's command."""
     if isinstance(reply, Exception):
+        if marker is not None and "NOMARKER" in str(reply):
+            return missing_marker_error(marker.bucket)
         return _translate(reply, is_write=not isinstance(operation, bytes))
     if isinstance(operation, bytes):
         if reply is None:

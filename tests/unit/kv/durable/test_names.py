@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from microos.errors import LimitError, RejectedError
+from microos.errors import LimitError, RejectedError, UnavailableError
 from microos.kv._buckets import Buckets
-from microos.kv._durable.state_machine import DurableNames, ReleaseDurableBuckets
+from microos.kv._durable.state_machine import DurableNames, DurableStateMachine, DurableWrite, ReleaseDurableBuckets
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -70,5 +70,34 @@ def test_a_bucket_whose_write_has_crossed_the_release_gets_its_name_back() -> No
         await node._kernel.log.execute(DurableNames, ReleaseDurableBuckets(("carts",)), timeout=5.0)
 
         await cluster.wait_until(lambda: node.kv.is_durable("carts"), 5.0)
+
+    run_cluster(scenario, 3)
+
+
+def test_a_move_s_record_and_seal_outlast_the_leader() -> None:
+    marker = bytes(range(16))
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        stores = [cluster[number].kv._buckets.durable for number in range(3)]
+        await cluster[0].kv.bucket("stock", int, durable=True).put("book", 1)
+        await stores[0].relocate("stock", "cluster and redis", 5.0, marker)
+        await stores[0].seal("stock", True, 5.0)
+
+        leader = next(number for number in range(3) if cluster[number]._kernel.log.leads())
+        await cluster.crash(leader)
+        node, store = cluster[(leader + 1) % 3], stores[(leader + 1) % 3]
+        deadline = node._kernel.runtime.clock.now() + 30
+        assert await store.current_location("stock", deadline) == "cluster and redis"
+        names, keys = DurableNames(), DurableStateMachine()
+        names.restore(store.declared.snapshot())
+        keys.restore(store.state_machine.snapshot())
+        assert (names.markers, keys.dump().sealed) == ({"stock": marker}, [b"stock"])
+
+        # This is a write whose node checked the location before the move began.
+        with pytest.raises(UnavailableError, match="is being moved"):
+            await store.submit(DurableWrite(((b"stock\0book", b"\x02"),)), deadline)
+        await store.relocate("stock", "cluster", 5.0)
+        assert await node.kv.bucket("stock", int, durable=True).incr("book") == 2
 
     run_cluster(scenario, 3)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
+import pytest
 import trio
 
 import microos
@@ -14,6 +15,8 @@ from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos.errors import UnavailableError, UncertainError
 from tests.support.app import PATIENCE, SETTINGS
+
+STOCK = {"book": 40, "lamp": 7, "pen": 99}
 
 
 @asynccontextmanager
@@ -45,6 +48,31 @@ async def until(condition: Callable[[], object]) -> None:
 def engine_client_of(node: microos.Node, bucket: str = "any") -> Any:
     assert node.kv._buckets._engines is not None
     return node.kv._buckets._engines.engine_client_of(bucket)
+
+
+def stock(node: microos.Node, durable: bool = True) -> Any:
+    return node.kv.bucket("stock", int, durable=durable)
+
+
+async def assert_refuses(bucket: Any, advice: str) -> None:
+    async def watch() -> None:
+        with trio.fail_after(PATIENCE):
+            async with bucket.watch("book") as states:
+                await anext(states)
+
+    attempts: list[Callable[[], Awaitable[object]]] = [
+        lambda: bucket.get("book"),
+        lambda: bucket.get_many(["book"]),
+        lambda: bucket.put("book", 1),
+        lambda: bucket.incr("book"),
+        lambda: bucket.update("book", lambda left: left - 1, initial=100),
+        lambda: bucket.delete("book"),
+        bucket.list_keys,
+        watch,
+    ]
+    for operation in attempts:
+        with pytest.raises(UnavailableError, match=advice):
+            await operation()
 
 
 class Load:

@@ -17,11 +17,10 @@ from microos.kv._engines.move import BucketMove
 from tests.support.app import PATIENCE
 from tests.support.processes import free_port
 from tests.support.servers.caches import private
-from tests.unit.kv.engines.nodes import admin, opened
+from tests.unit.kv.engines.nodes import STOCK, admin, assert_refuses, opened, stock
 
 pytestmark = pytest.mark.srv
 
-STOCK = {"book": 40, "lamp": 7, "pen": 99}
 
 
 @asynccontextmanager
@@ -29,25 +28,6 @@ async def before_and_after(engine: str) -> AsyncIterator[tuple[microos.Node, mic
     """Return two members of a cluster, of which only the second has the engine in its settings."""
     async with opened({}) as old, opened({"backend": private(engine)}, seeds=[old.address]) as new:
         yield old, new
-
-
-def stock(node: microos.Node, durable: bool = True) -> Any:
-    return node.kv.bucket("stock", int, durable=durable)
-
-
-async def assert_refuses(bucket: Any, advice: str) -> None:
-    operations: list[Callable[[], Awaitable[object]]] = [
-        lambda: bucket.get("book"),
-        lambda: bucket.get_many(["book"]),
-        lambda: bucket.put("book", 1),
-        lambda: bucket.incr("book"),
-        lambda: bucket.update("book", lambda left: left - 1, initial=100),
-        lambda: bucket.delete("book"),
-        bucket.list_keys,
-    ]
-    for operation in operations:
-        with pytest.raises(UnavailableError, match=advice):
-            await operation()
 
 
 async def test_only_the_side_that_has_the_keys_answers(redis_url: str) -> None:

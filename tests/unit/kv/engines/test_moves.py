@@ -1,0 +1,162 @@
+"""A move that reports success has moved everything."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+import microos
+from microos.errors import ConflictError, UnavailableError, UncertainError
+from microos.kv._engines.move import BucketMove
+from tests.support.app import PATIENCE
+from tests.support.servers.caches import connect, private, running_cache
+from tests.unit.kv.engines.nodes import STOCK, admin, opened, stock
+
+pytestmark = pytest.mark.srv
+
+both_kinds = pytest.mark.parametrize("durable", [True, False])
+both_directions = pytest.mark.parametrize("destination", ["engine", "cluster"])
+
+
+@pytest.fixture(autouse=True)
+def one_key_per_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("microos.kv._engines.move.BATCH_SIZE", 1)
+
+
+async def begun(node: microos.Node, destination: str) -> BucketMove:
+    """Return a move that has moved its first key."""
+    to_engine = destination == "engine"
+    move = BucketMove(node.kv._buckets, "stock", to_engine, overwrite=False, wait=PATIENCE)
+    await move.begin()
+    assert await move.move_batch()
+    return move
+
+
+async def complete(move: BucketMove) -> None:
+    while await move.move_batch():
+        pass
+    await move.finish()
+
+
+@both_kinds
+@both_directions
+@pytest.mark.parametrize("engine", ["redis_url", "postgresql"])
+async def test_a_move_can_only_be_finished_on_its_own_server(
+    engine: str, destination: str, durable: bool, redis_url: str, postgresql: str
+) -> None:
+    url = redis_url if engine == "redis_url" else postgresql
+    async with (
+        opened({}) as plain,
+        opened({"backend": private(url)}, seeds=[plain.address]) as first,
+        opened({"backend": private(url)}, seeds=[plain.address]) as second,
+    ):
+        before, after = (plain, first) if destination == "engine" else (first, plain)
+        await stock(before, durable).put_many(STOCK)
+        await begun(first, destination)
+        for direction in ("engine", "cluster"):
+            with pytest.raises(UnavailableError, match="unfinished"):
+                await admin(second, "kv.move", bucket="stock", destination=direction)
+
+        await admin(first, "kv.move", bucket="stock", destination=destination)
+        assert await stock(after, durable).get_many(STOCK) == STOCK
+
+
+@both_kinds
+@both_directions
+async def test_a_move_fails_if_the_server_loses_its_keys(destination: str, durable: bool) -> None:
+    with running_cache("redis") as server, connect(server.url) as client:
+        async with (
+            opened({}) as plain,
+            opened({"backend": server.url}, seeds=[plain.address]) as node,
+        ):
+            await stock(plain if destination == "engine" else node, durable).put_many(STOCK)
+            move = await begun(node, destination)
+            client.flushall()
+            with pytest.raises(UncertainError, match="no trace"):
+                await complete(move)
+            with pytest.raises(UnavailableError, match="stock cluster --discard"):
+                await admin(node, "kv.move", bucket="stock", destination=destination)
+
+            await admin(node, "kv.move", bucket="stock", destination="cluster", discard=True)
+            await admin(node, "kv.move", bucket="stock", destination="engine")
+            left = ["lamp", "pen"] if destination == "engine" else ["book"]
+            assert await stock(node, durable).list_keys() == left
+
+
+@both_directions
+@pytest.mark.parametrize("engine", ["redis_url", "memcached_url"])
+async def test_a_key_that_is_written_behind_a_move_is_moved_too(
+    engine: str, destination: str, redis_url: str, memcached_url: str
+) -> None:
+    backend = {"backend": private(redis_url if engine == "redis_url" else memcached_url)}
+    async with opened({}) as plain, opened(backend, seeds=[plain.address]) as node:
+        before, after = (plain, node) if destination == "engine" else (node, plain)
+        await stock(before, False).put_many(STOCK)
+        move = await begun(node, destination)
+        await stock(before, False).put("apple", 1)
+        await complete(move)
+        assert await stock(after, False).get_many(["apple", *STOCK]) == {"apple": 1, **STOCK}
+
+
+async def test_a_move_gives_up_on_a_writer_that_never_stops(redis_url: str) -> None:
+    async with opened({"backend": private(redis_url)}) as node:
+        source, _ = node.kv._buckets.ends_of_move("stock", True, False)
+        await source.put("999", 1)
+        move = await begun(node, "engine")
+        with pytest.raises(ConflictError, match="stop its writers"):  # noqa: PT012
+            for number in range(998, 900, -1):
+                await source.put(str(number), 1)
+                await move.move_batch()
+
+
+@both_directions
+async def test_a_durable_write_that_was_under_way_is_refused(
+    destination: str, durable_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened({}) as plain, opened({"backend": durable_url}, seeds=[plain.address]) as node:
+        bucket = stock(plain if destination == "engine" else node)
+        await bucket.put_many(STOCK)
+        is_checked, has_moved = trio.Event(), trio.Event()
+        owner, name = (
+            (bucket._store, "submit") if destination == "engine" else (bucket, "_run_with_marker")
+        )
+        send = getattr(owner, name)
+
+        async def send_late(*arguments: Any) -> Any:
+            is_checked.set()
+            await has_moved.wait()
+            return await send(*arguments)
+
+        async def write() -> None:
+            with pytest.raises(UnavailableError):
+                await bucket.put("apple", 1)
+
+        monkeypatch.setattr(owner, name, send_late)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            await is_checked.wait()
+            move = await begun(node, destination)
+            while await move.move_batch():
+                pass
+            has_moved.set()
+        await move.finish()
+
+
+async def test_doctor_reports_unmoved_sessions_but_no_cache(redis_url: str) -> None:
+    async def unmoved() -> list[str]:
+        findings = await node.monitor.findings(test_network=True, timeout=PATIENCE)
+        return [each.subject for each in findings if each.check == "unmoved_bucket"]
+
+    engine = {"backend": private(redis_url)}
+    async with opened({}) as plain, opened(engine, seeds=[plain.address]) as node:
+        await plain.kv.bucket("pages", evict=True).put("home", 1)
+        for name in ("sessions", "outdated"):
+            await plain.kv.bucket(name).put("ann", 1)
+        assert await unmoved() == ["outdated", "sessions"]
+
+        await admin(node, "kv.move", bucket="sessions", destination="engine")
+        await admin(node, "kv.move", bucket="outdated", destination="engine", discard=True)
+        assert await unmoved() == []
+        assert await node.kv.buckets() == ["pages", "sessions"]
