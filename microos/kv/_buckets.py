@@ -132,7 +132,9 @@ class Buckets:
         """Return the external buckets that still have keys in the ring, other than caches."""
         if self._engines is None:
             return []
-        names = await find_buckets(self.driver, self._kernel.access, self.driver.deadline_after(wait))
+        names = await find_buckets(
+            self.driver, self._kernel.access, self.driver.deadline_after(wait)
+        )
         unmoved = []
         for name in filter(self.is_external, names):
             if name in self.durable.declared.names:

@@ -371,8 +371,8 @@ EXEMPT = {
     "it only touches tables whose size has a limit of its own": """
         AddPeering AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode
         ForgetProvided RecordProvided RecordRejection RefreshLogin Register RemovePeering
-        RecordBucketMarker SealDurableBucket
-        ListDeadLetters ResolveDeadLetters ResolveFailing RevokeAccess ForgetTimelines RecordTimeline
+        ForgetTimelines RecordBucketMarker RecordTimeline SealDurableBucket
+        ListDeadLetters ResolveDeadLetters ResolveFailing RevokeAccess
     """,
     "only a restore submits it, which replaces the whole state and has a size limit of its own": """
         BeginUpload DropUpload PauseWrites RestoreBackup UploadPiece

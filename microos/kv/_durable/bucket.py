@@ -217,7 +217,12 @@ class DurableBucket(Bucket[T]):
         with self._span("delete" if value is None else "put"):
             deadline = await self._begin_write(wait)
             name = self._prefix + key
-            write = DurableWrite(items=((name, value),), ttl=ttl_ms, condition=required_version, is_for_move=self._is_for_move)
+            write = DurableWrite(
+                items=((name, value),),
+                ttl=ttl_ms,
+                condition=required_version,
+                is_for_move=self._is_for_move,
+            )
             (new_version,) = await _commit(self._store, write, deadline)
             return new_version
 

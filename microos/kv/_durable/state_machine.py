@@ -147,7 +147,14 @@ class DurableCounted(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The counter's new value, or None if the key is contended and nothing was added."""
 
 
-Command = DurableWrite | DurableIncrement | DurableTick | RecordWallClock | ResumeTtlClock | SealDurableBucket
+Command = (
+    DurableWrite
+    | DurableIncrement
+    | DurableTick
+    | RecordWallClock
+    | ResumeTtlClock
+    | SealDurableBucket
+)
 Result = DurableWritten | DurableCounted | DurableConflict | TtlClockPaused
 
 
@@ -595,7 +602,9 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         elif len(self.markers) < limits.KV_DURABLE_BUCKETS_MAX:
             self.markers.setdefault(command.bucket, command.marker)
         else:
-            raise LimitError("too many moves of buckets are unfinished; finish them", reason="count")
+            raise LimitError(
+                "too many moves of buckets are unfinished; finish them", reason="count"
+            )
 
     def dump(self) -> _NamesState:
         external = self.external

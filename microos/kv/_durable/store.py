@@ -346,7 +346,12 @@ class DurableStore:
             await in_node(self._clock.sleep_until(retry_at))
 
     async def declare(
-        self, bucket: str, deadline: float, location: str = CLUSTER, replaces: str | None = None, marker: bytes | None = None
+        self,
+        bucket: str,
+        deadline: float,
+        location: str = CLUSTER,
+        replaces: str | None = None,
+        marker: bytes | None = None,
     ) -> None:
         """Commit a `DeclareDurableBucket`. Raises the same errors as `submit`."""
         command = DeclareDurableBucket(bucket, location, replaces, marker)

@@ -250,12 +250,12 @@ class EngineBucket(Bucket[T]):
         # Only a write, or a read that finds something, makes this engine the bucket's location.
         # Otherwise a look from a node with the wrong settings would lock out all the others.
         deadline = self._clock.now() + wait
-        await in_node(self._locate(store, deadline, claims=isinstance(request, EngineWrite)))
+        is_write = isinstance(request, EngineWrite)
+        await in_node(self._locate(store, deadline, claims=is_write))
         is_known, marker = self._known_marker(store)
         results = await self._run_with_marker(path, request, marker, self._time_left(deadline))
-        if not is_known and isinstance(request, EngineRead | EngineScan):
-            if any(isinstance(each, bytes) for each in results):
-                await in_node(self._locate(store, deadline, claims=True))
+        if not (is_known or is_write) and any(isinstance(each, bytes) for each in results):
+            await in_node(self._locate(store, deadline, claims=True))
         return results
 
     def _run_with_marker(
@@ -306,7 +306,9 @@ class EngineBucket(Bucket[T]):
 
         # A recorded location needs no quorum, which the engine's buckets must not depend on.
         if declared.location_of(self.name) != markers.kind:
-            await store.require_on_engine(self.name, markers.kind, deadline, mark if claims else None)
+            await store.require_on_engine(
+                self.name, markers.kind, deadline, mark if claims else None
+            )
         if declared.location_of(self.name) == markers.kind and self.name not in declared.markers:
             await self._adopt_marker(store, deadline)
 

@@ -520,7 +520,9 @@ def open_bucket_backend(
     except ImportError as error:
         raise SettingsError([missing_extra(f"{setting}: this backend", extra)]) from error
     try:
-        backend: OrderedBackend | UnorderedBackend = kind(url, settings.kv.timeout, prefix, **options)
+        backend: OrderedBackend | UnorderedBackend = kind(
+            url, settings.kv.timeout, prefix, **options
+        )
     except ValueError:  # The exception's message may contain part of the password.
         raise SettingsError([f"{setting}: invalid URL; expected {kind.syntax}"]) from None
     return backend

@@ -94,4 +94,6 @@ class BucketMarkers:
 
 def _write_of(bucket: str, value: bytes | None, condition: bytes | None) -> EngineWrite:
     values = ((bucket.encode(), value),)
-    return EngineWrite(MARKERS_BUCKET, False, values, 0, condition, is_evictable=True, subject=bucket)
+    return EngineWrite(
+        MARKERS_BUCKET, False, values, 0, condition, is_evictable=True, subject=bucket
+    )

@@ -26,7 +26,13 @@ import trio
 
 from microos._base.failures.exceptions import MultiStepChange
 from microos._base.types import Version
-from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError, UncertainError
+from microos.errors import (
+    ConflictError,
+    MicroosError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
 from microos.kv._bucket import Bucket
 from microos.kv._buckets import Buckets
 from microos.kv._durable.bucket import DurableBucket
@@ -55,7 +61,9 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
         elif name in store.declared.markers:
             await store.record_marker(name, None, None, deadline(wait))
         else:
-            raise RejectedError(f"bucket {name!r} is neither durable nor being moved; check its name")
+            raise RejectedError(
+                f"bucket {name!r} is neither durable nor being moved; check its name"
+            )
         return
 
     # The marker comes first, so that nothing is deleted in favor of an engine that is unusable.
@@ -157,7 +165,9 @@ class BucketMove:
         is_durable = await store.current_location(name, deadline(wait)) is not None
 
         await self._find_marker()
-        marker = await self._markers.add(name, wait, is_durable=is_durable and self._to_engine, is_evictable=not self._to_engine)
+        marker = await self._markers.add(
+            name, wait, is_durable=is_durable and self._to_engine, is_evictable=not self._to_engine
+        )
         recorded = self._declared.markers.get(name, marker)
         self._change.progress = "the move has begun"
         if not is_durable:

@@ -17,6 +17,7 @@ import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from copy import copy
 from typing import Any
 from urllib.parse import unquote
 
@@ -32,19 +33,23 @@ from microos.kv._engines.backend import (
     BackendOperation,
     BackendResult,
     BackendWrite,
+    BucketMarker,
     OrderedBackend,
+    missing_marker_error,
 )
 from microos.kv._engines.postgresql_connections import (
     BIGINT,
     BOOL,
     BYTEA,
     CONNECTION_MAX_AGE,
+    DIVISION_BY_ZERO,
     TEXT,
     PipelineError,
     PipelineStatement,
     PostgreSQLPool,
     pack_bigint,
 )
+from microos.kv._engines.primaries import PrimaryCheck
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import EXPIRY_MAX, NO_VERSION, pack_entry, version_to_int
 
@@ -151,6 +156,9 @@ PUT_IF_VERSION = _IF_VERSION % (
     f"expires = CASE WHEN $6 THEN expires ELSE {_EXPIRES} END WHERE name = $1"
 )
 
+REQUIRE_MARKER = "SELECT 1 / count(*) FROM microos_keys WHERE name = $1 AND version = $2"
+"""Follows the writes, so that it notices a move that began while they were waiting for a lock."""
+
 _WRITE_TYPES = (BYTEA, BYTEA, BYTEA, BIGINT, BIGINT, BOOL, BYTEA)
 
 # The following are SQLSTATEs, or their first two characters, which name a class.
@@ -172,15 +180,18 @@ class PostgreSQLBackend(OrderedBackend):
         "and no options other than prefix, durable and libpq's"
     )
     evicts = accepts_eviction = False
+    checks_markers = True
     batches_max = 2  # Every process of a site takes its connections from `max_connections`.
 
-    def __init__(self, url: str, timeout: float, default_prefix: str) -> None:
+    def __init__(
+        self, url: str, timeout: float, default_prefix: str, primary: PrimaryCheck | None
+    ) -> None:
         options = _parse_url(url)
         self._prefix = options.pop("prefix", default_prefix).encode()
         self._is_declared_durable = options.pop("durable", "false") == "true"
         self._timeout = timeout
         self._lock_timeout = min(LOCK_TIMEOUT, timeout / 4)
-        self._pool = PostgreSQLPool(options, timeout)
+        self._pool = PostgreSQLPool(options, timeout, primary)
         self.volatility: str | None = None
 
     # Keys.
@@ -216,6 +227,8 @@ class PostgreSQLBackend(OrderedBackend):
         deadline = time.monotonic() + self._timeout
         while pending:
             statements = [self._statement_of(writes[index]) for index in pending]
+            markers = [*dict.fromkeys(filter(None, (writes[index].marker for index in pending)))]
+            statements += map(self._statement_requiring, markers)
             try:
                 replies = self._pool.transaction(statements, lock_timeout, is_durable=is_durable)
             except PipelineError as error:
@@ -223,7 +236,13 @@ class PostgreSQLBackend(OrderedBackend):
                 # so sending them again can't apply them twice.
                 failed = pending
                 blames_key = error.code.startswith(_LOCKED + _BAD_ROW)
-                if error.index is not None and blames_key:
+                failure = _translate(error, is_write=True)
+                if error.index is not None and error.index >= len(pending):
+                    if error.code == DIVISION_BY_ZERO:
+                        marker = markers[error.index - len(pending)]
+                        failed = [index for index in pending if writes[index].marker == marker]
+                        failure = missing_marker_error(marker.bucket)
+                elif error.index is not None and blames_key:
                     culprit = pending[error.index]
                     if error.code.startswith(_BAD_ROW):
                         failed = [culprit]
@@ -231,13 +250,17 @@ class PostgreSQLBackend(OrderedBackend):
                         failed = [i for i in pending if writes[i].name == writes[culprit].name]
                         # Whoever holds that lock may hold many, and has had time to finish.
                         lock_timeout = self._lock_timeout / 10
-                results |= {index: _translate(error, is_write=True) for index in failed}
+                results |= {index: copy(failure) for index in failed}
                 pending = [index for index in pending if index not in results]
             else:
-                for index, reply in zip(pending, replies, strict=True):
+                for index, reply in zip(pending, replies, strict=False):
                     results[index] = _result_of(writes[index], reply)
                 break
         return results
+
+    def _statement_requiring(self, marker: BucketMarker) -> PipelineStatement:
+        parameters = self._prefix + marker.name, marker.version
+        return PipelineStatement(REQUIRE_MARKER, (BYTEA, BYTEA), parameters)
 
     def _statement_of(self, write: BackendWrite) -> PipelineStatement:
         counter = write.amount
@@ -286,6 +309,7 @@ class PostgreSQLBackend(OrderedBackend):
         """Check the server and the table, update `volatility`, and delete expired rows."""
         is_first = self.volatility is None  # No ping has succeeded yet.
         self._pool.close_idle(older_than=CONNECTION_MAX_AGE)
+        self._pool.survey()
         try:
             self._inspect(is_first)
             if not is_first:  # A backlog must not delay the node's start.
@@ -379,7 +403,7 @@ def _translate(error: PipelineError, *, is_write: bool) -> MicroosError:
             f"PostgreSQL: {error}; check the table microos_keys and the user's privileges"
         )
     if error.code == _NO_TABLE:
-        return UnavailableError(f"PostgreSQL: {_missing_table()}")
+        return UnavailableError(f"PostgreSQL: {_missing_table()}", reason="misplaced")
     is_locked = error.code in _LOCKED
     cause = "another transaction has locked the key or its table" if is_locked else error
     return UnavailableError(f"PostgreSQL: {cause}; nothing was changed, so it is safe to retry")

@@ -27,6 +27,14 @@ from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus
 from psycopg.pq.abc import PGresult
 
 from microos._base.failures import postgresql_commits as commits
+from microos.kv._engines.primaries import (
+    NO_TIMELINE,
+    TIMELINE,
+    TIMELINE_NUMBER,
+    FormerPrimaryError,
+    PrimaryCheck,
+    Timeline,
+)
 
 CONNECTION_MAX_AGE = 60.0
 """Seconds after which a connection is closed. This shrinks the pool after a burst, and leaves a
@@ -50,10 +58,15 @@ WAIT_EVEN_IF_UNCHANGED = f"SELECT {commits.WRITE_TO_LOG} WHERE txid_current_if_a
 standbys lack, and must not succeed before they have that one.
 """
 
+REQUIRE_TIMELINE = f"SELECT 1 / ({TIMELINE_NUMBER} = $1)::int"
+"""Fails if a pooler has put another server behind the connection, which we haven't checked."""
+
 # The OIDs of the parameters' types, from `pg_type`.
 BOOL, BYTEA, BIGINT, TEXT = 16, 17, 20, 25
 
 _READ_ONLY = "25006"
+DIVISION_BY_ZERO = "22012"
+"""How a condition aborts its transaction, since plain SQL has no statement for raising errors."""
 
 
 class PipelineStatement(NamedTuple):
@@ -95,12 +108,18 @@ class _PostgreSQLConnection:
         # A pooler accepts connections even while its server is down. If writes were the first to
         # find out, all of them would be uncertain for as long as the outage lasts.
         try:
-            reply, *_ = self.exchange([PipelineStatement("SELECT")])
-            if reply.status == ExecStatus.FATAL_ERROR:
-                raise ConnectionError(reply.error_message.decode(errors="replace"))
+            self.timeline = self._read_timeline()
         except BaseException:
             self.close()
             raise
+
+    def _read_timeline(self) -> Timeline | None:
+        reply, *_ = self.exchange([PipelineStatement(f"SELECT {TIMELINE}")])
+        if reply.status != ExecStatus.FATAL_ERROR:
+            return Timeline.parse(bytes(reply.get_value(0, 0) or b"").decode())
+        if (reply.error_field(DiagnosticField.SQLSTATE) or b"").decode() in NO_TIMELINE:
+            return None
+        raise ConnectionError(reply.error_message.decode(errors="replace"))
 
     @property
     def age(self) -> float:
@@ -171,7 +190,10 @@ class _PostgreSQLConnection:
 class PostgreSQLPool:
     """Opens connections on demand. Its size is bounded by the number of threads that use it."""
 
-    def __init__(self, options: dict[str, str], timeout: float) -> None:
+    def __init__(
+        self, options: dict[str, str], timeout: float, primary: PrimaryCheck | None
+    ) -> None:
+        self._primary = primary
         self._options = {
             "application_name": "microos",
             # If the URL has several hosts, this makes libpq search them for the primary.
@@ -256,10 +278,12 @@ class PostgreSQLPool:
             PipelineStatement(f"BEGIN {commits.ISOLATION}"),
             PipelineStatement(CONFIGURE, (BIGINT, BIGINT, BOOL), [*timeouts, bytes([is_durable])]),
         ]
+        connection = self._acquire()
+        if timeline := connection.timeline:
+            opening.append(PipelineStatement(REQUIRE_TIMELINE, [TEXT], [b"%08X" % timeline.number]))
         pipeline = [*opening, *statements, *closing, PipelineStatement("COMMIT")]
         start, end, commit = len(opening), len(opening) + len(statements), len(pipeline) - 1
 
-        connection = self._acquire()
         try:
             replies = connection.exchange(pipeline)
         except (psycopg.Error, OSError) as error:
@@ -290,6 +314,9 @@ class PostgreSQLPool:
         failure = replies[position]
         code = (failure.error_field(DiagnosticField.SQLSTATE) or b"").decode()
         message = failure.error_field(DiagnosticField.MESSAGE_PRIMARY) or failure.error_message
+        if timeline and position == start - 1 and code in (DIVISION_BY_ZERO, *NO_TIMELINE):
+            self._abandon(connection)
+            raise PipelineError("the server is no longer the primary that we connected to")
         # The server skips everything after an error, including COMMIT. But neither libpq nor a
         # pooler knows what the server did. Their errors name no source file, or are of class 08.
         is_from_server = failure.error_field(DiagnosticField.SOURCE_FILE) and code[:2] != "08"
@@ -312,13 +339,32 @@ class PostgreSQLPool:
             # that one, a write would be uncertain.
             if connection.has_input():
                 self._confirmation.doubt()
-            elif connection.age < CONNECTION_MAX_AGE:
+            elif connection.age < CONNECTION_MAX_AGE and self._is_current(connection):
                 return connection
             connection.close()
         try:
-            return _PostgreSQLConnection(self._options, self._timeout)
+            if self._primary is None:
+                return _PostgreSQLConnection(self._options, self._timeout)
+            return self._primary.connect(self._options, self._connect)
         except (psycopg.Error, OSError) as error:
             raise PipelineError(error) from None
+
+    def _connect(self, options: dict[str, Any]) -> tuple[_PostgreSQLConnection, Timeline | None]:
+        connection = _PostgreSQLConnection(options, self._timeout)
+        return connection, connection.timeline
+
+    def _is_current(self, connection: _PostgreSQLConnection) -> bool:
+        try:
+            if self._primary is not None:
+                self._primary.require_current(connection.timeline)
+        except FormerPrimaryError:
+            return False
+        return True
+
+    def survey(self) -> None:
+        """Look for a newer primary among the URL's hosts."""
+        if self._primary is not None:
+            self._primary.survey(self._options, self._connect)
 
     def _release(self, connection: _PostgreSQLConnection) -> None:
         with self._lock:

@@ -46,10 +46,9 @@ SURVEY_INTERVAL = 10.0
 """Seconds between the connections that `PrimaryCheck.survey` makes to each host."""
 
 # `pg_control_checkpoint` has the timeline too, but only from the first checkpoint after promotion.
-TIMELINE = (
-    "(SELECT system_identifier FROM pg_control_system())::text || ':' || "
-    "left(pg_walfile_name(pg_current_wal_lsn()), 8)"
-)
+TIMELINE_NUMBER = "left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+
+TIMELINE = f"(SELECT system_identifier FROM pg_control_system())::text || ':' || {TIMELINE_NUMBER}"
 """An SQL expression for `Timeline.parse`."""
 
 NO_TIMELINE = ("42501", "42883", "0A000", "55000")

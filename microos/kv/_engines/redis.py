@@ -107,8 +107,11 @@ return found
 """
 )
 
-INCREMENT = REQUIRE_PRIMARY + REQUIRE_MARKER + (
-    b"""
+INCREMENT = (
+    REQUIRE_PRIMARY
+    + REQUIRE_MARKER
+    + (
+        b"""
 local stored, count, expiry = redis.call('GET', KEYS[1]), 0, {unpack(ARGV, 4)}
 if stored then
     local tag = stored:byte(17) or 0xc0
@@ -121,7 +124,8 @@ local sum = cmsgpack.pack(count + tonumber(ARGV[2]))
 redis.call('SET', KEYS[1], ARGV[1] .. sum, unpack(expiry))
 return sum
 """
-    % COUNTER_MAX
+        % COUNTER_MAX
+    )
 )
 """Adds to a MessagePack integer. Lua decodes unsigned 64-bit integers as if they were signed."""
 
@@ -329,7 +333,9 @@ class RedisBackend(UnorderedBackend):
             pending = not_run
         return list(map(_result, operations, batch.replies, markers))
 
-    def execute_now(self, operation: BackendOperation, timeout: float, marker: BucketMarker | None = None) -> BackendResult:
+    def execute_now(
+        self, operation: BackendOperation, timeout: float, marker: BucketMarker | None = None
+    ) -> BackendResult:
         if marker is not None and not self.checks_markers:
             raise BlockingIOError
         pool = self._pool_of(self._primary_of(operation))

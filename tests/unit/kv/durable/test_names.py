@@ -6,7 +6,12 @@ import pytest
 
 from microos.errors import LimitError, RejectedError, UnavailableError
 from microos.kv._buckets import Buckets
-from microos.kv._durable.state_machine import DurableNames, DurableStateMachine, DurableWrite, ReleaseDurableBuckets
+from microos.kv._durable.state_machine import (
+    DurableNames,
+    DurableStateMachine,
+    DurableWrite,
+    ReleaseDurableBuckets,
+)
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -85,7 +90,7 @@ def test_a_move_s_record_and_seal_outlast_the_leader() -> None:
         await stores[0].seal("stock", True, 5.0)
 
         leader = next(number for number in range(3) if cluster[number]._kernel.log.leads())
-        await cluster.crash(leader)
+        cluster.crash(leader)
         node, store = cluster[(leader + 1) % 3], stores[(leader + 1) % 3]
         deadline = node._kernel.runtime.clock.now() + 30
         assert await store.current_location("stock", deadline) == "cluster and redis"

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import microos
-from microos.errors import ConflictError, UnavailableError, UncertainError
+from microos.errors import UnavailableError, UncertainError
 from microos.kv._engines.move import BucketMove
 from tests.support.app import PATIENCE
 from tests.support.servers.caches import connect, private, running_cache
@@ -105,17 +105,19 @@ async def test_a_move_gives_up_on_a_writer_that_never_stops(redis_url: str) -> N
         source, _ = node.kv._buckets.ends_of_move("stock", True, False)
         await source.put("999", 1)
         move = await begun(node, "engine")
-        with pytest.raises(ConflictError, match="stop its writers"):  # noqa: PT012
+        with pytest.raises(UncertainError, match="stop its writers"):
             for number in range(998, 900, -1):
                 await source.put(str(number), 1)
                 await move.move_batch()
 
 
 @both_directions
+@pytest.mark.parametrize("engine", ["redis_url", "postgresql"])
 async def test_a_durable_write_that_was_under_way_is_refused(
-    destination: str, durable_url: str, monkeypatch: pytest.MonkeyPatch
+    engine: str, destination: str, redis_url: str, postgresql: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with opened({}) as plain, opened({"backend": durable_url}, seeds=[plain.address]) as node:
+    backend = {"backend": private(redis_url if engine == "redis_url" else postgresql)}
+    async with opened({}) as plain, opened(backend, seeds=[plain.address]) as node:
         bucket = stock(plain if destination == "engine" else node)
         await bucket.put_many(STOCK)
         is_checked, has_moved = trio.Event(), trio.Event()

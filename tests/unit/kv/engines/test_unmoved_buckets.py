@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 import psycopg
@@ -20,7 +19,6 @@ from tests.support.servers.caches import private
 from tests.unit.kv.engines.nodes import STOCK, admin, assert_refuses, opened, stock
 
 pytestmark = pytest.mark.srv
-
 
 
 @asynccontextmanager
