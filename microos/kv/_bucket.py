@@ -366,7 +366,9 @@ class Bucket(Handle, Generic[T]):
 
         Each state is an `Item`, or None if the key doesn't exist. A slow consumer skips
         intermediate states but always receives the latest one. While the key's replicas are
-        unreachable, the iterator waits instead of raising an error.
+        unreachable, the iterator waits instead of raising an error. But if a durable bucket's keys
+        aren't where the settings put them, it raises `UnavailableError` with the reason
+        `misplaced`.
 
         Args:
             key: The key, as a string or bytes.

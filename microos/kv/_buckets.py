@@ -157,7 +157,7 @@ class Buckets:
         if durable and self._kernel.log.has_leader:  # Only then can empty ones be filtered out.
             durable = (await self.durable.usage(deadline)).buckets
         if self._engines is not None:
-            names += await self._engines.find_buckets(wait, problems)
+            names += await self._engines.find_buckets(self.durable.declared.markers, wait, problems)
         return sorted({*names, *self.visible(durable)})[:BUCKETS_MAX]
 
     def visible(self, buckets: Iterable[str]) -> tuple[str, ...]:

@@ -348,7 +348,7 @@ def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             kind="cluster",
             subject=name,
             problem=(
-                f"the durable bucket {name} has keys in the cluster that applications can't see, "
+                f"the bucket {name} has keys in the cluster that applications can't see, "
                 "because the settings assign it to an external engine"
             ),
             advice=(

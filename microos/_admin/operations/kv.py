@@ -306,8 +306,9 @@ async def move(
         durable: Create a durable bucket in the cluster. This is implied if it was durable there.
         overwrite: Replace keys that have another value at the destination. By default, they are
             left in both places, and the command fails.
-        discard: Move nothing, and use a durable bucket as it is at the destination, because the
-            other keys are outdated or lost. Those in the cluster are deleted.
+        discard: Move nothing, and use the bucket as it is at the destination, because the other
+            keys are outdated or lost. With `engine`, this deletes the cluster's keys, keeps the
+            engine's, and accepts a server that you have restored or replaced.
 
     Examples:
         microos kv move sessions engine

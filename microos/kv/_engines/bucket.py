@@ -11,7 +11,7 @@ Updates are compare-and-set loops (`_kernel/writes/combiner.py`), and watches po
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -146,10 +146,13 @@ class BucketEngines:
             )
         return EngineBucket(options, self, engine_client, store, durable=durable, evict=evict)
 
-    async def find_buckets(self, wait: float, problems: list[str] | None = None) -> list[str]:
+    async def find_buckets(
+        self, recorded: Mapping[str, bytes], wait: float, problems: list[str] | None = None
+    ) -> list[str]:
         """Return the names of the non-empty external buckets that the current actor may read.
 
         Args:
+            recorded: `DurableNames.markers`. A bucket whose data is lost doesn't count as empty.
             problems: If given, skip each engine that fails, and append its error to this list. Each
                 engine then gets a share of `wait`, so that a hung one leaves time for the others.
         """
@@ -158,8 +161,14 @@ class BucketEngines:
         wait_per_engine = wait if problems is None else wait / (len(engine_clients) + 1)
         buckets: list[str] = []
         for engine_client in engine_clients:
+            own = {
+                name: version
+                for name, version in recorded.items()
+                if self.engine_client_of(name) is engine_client
+            }
             try:
                 encoded_names = _checked(await engine_client.run(None, request, wait_per_engine))
+                buckets += await self.markers[engine_client].missing(own, wait_per_engine)
             except MicroosError as error:
                 if problems is None:
                     raise

@@ -11,6 +11,7 @@ An in-memory bucket only has a marker while it is being moved, so a cache may re
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -51,6 +52,20 @@ class BucketMarkers:
         request = EngineRead(MARKERS_BUCKET, False, (bucket.encode(),), subject=bucket)
         entry = await self._run(bucket, request, wait)
         return None if entry is None else FoundMarker(version_of(entry), value_of(entry))
+
+    async def missing(self, recorded: Mapping[str, bytes], wait: float) -> list[str]:
+        """Return those of the buckets whose markers don't have these versions here."""
+        if not recorded:
+            return []
+        request = EngineRead(MARKERS_BUCKET, False, [bucket.encode() for bucket in recorded])
+        missing = []
+        results = await self._engine_client.run(None, request, wait)
+        for (bucket, version), result in zip(recorded.items(), results, strict=True):
+            if isinstance(result, MicroosError):
+                raise result
+            if version_of(result) != version:
+                missing.append(bucket)
+        return missing
 
     async def add(
         self, bucket: str, wait: float, *, is_durable: bool, is_evictable: bool = True

@@ -68,8 +68,19 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
 
     # The marker comes first, so that nothing is deleted in favor of an engine that is unusable.
     markers = buckets.markers_of(name)
-    if markers.kind == "postgresql":
+    is_known = is_durable or name in store.declared.markers
+    try:
+        await markers.find(name, wait)
+    except UnavailableError:
+        if not markers.primary.is_refusing:
+            raise
         await markers.primary.accept(wait)
+        is_known = True
+    source, destination = buckets.ends_of_move(name, to_engine, durable=True)
+    if not is_known:
+        pages = [await each._scan_page(b"", b"", wait) for each in (source, destination)]
+        if not any(page.names for page in pages):
+            raise _no_keys_error(name)
     marker = await markers.add(name, wait, is_durable=is_durable)
     if is_durable:
         await store.relocate(name, markers.kind, wait, marker if markers.are_kept else None)
@@ -77,8 +88,14 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
     else:
         await store.record_marker(name, None, None, deadline(wait))
         await markers.remove(name, wait)
-    source, _ = buckets.ends_of_move(name, to_engine, durable=True)
     await source.delete_many(await source.list_keys(b"", timeout=wait), timeout=wait)
+
+
+def _no_keys_error(name: str) -> RejectedError:
+    return RejectedError(
+        f"bucket {name!r} has no keys in the cluster or in the engine; run `microos kv list` to "
+        "check its name"
+    )
 
 
 class BucketMove:
@@ -225,10 +242,7 @@ class BucketMove:
         if not self.outcomes and not is_durable and self._marker is None:
             page = await self.destination._scan_page(prefix=b"", after=b"", wait=self._wait)
             if not page.names:
-                raise RejectedError(
-                    f"bucket {self._name!r} has no keys in the cluster or in the engine; run "
-                    "`microos kv list` to check its name"
-                )
+                raise _no_keys_error(self._name)
         if conflicts := self.outcomes["conflict"]:
             raise ConflictError(
                 f"{conflicts} keys of {self._name!r} have another value in the "

@@ -163,6 +163,8 @@ class PrimaryCheck:
         self._user = user
         self._acceptance = acceptance
         self._next_survey = -inf
+        self.is_refusing = False
+        """Whether `connect` has found only a former primary, and no other server since."""
 
         self._lock = threading.Lock()
         self._unrecorded: dict[str, int] = {}
@@ -190,6 +192,7 @@ class PrimaryCheck:
             for host_options in _each_host(options):
                 with suppress(Exception):
                     return self._connect_once(host_options, connector)
+            self.is_refusing = True
             raise
 
     def _connect_once(self, options: dict[str, Any], connector: Connector[C]) -> C:
@@ -199,6 +202,7 @@ class PrimaryCheck:
         except BaseException:
             connection.close()
             raise
+        self.is_refusing = False
         return connection
 
     def survey(self, options: Mapping[str, Any], connector: Connector[C]) -> None:
@@ -207,7 +211,8 @@ class PrimaryCheck:
         Otherwise no node would see the new timeline while the former primary comes first in the
         URL, and accepts connections.
         """
-        if time.monotonic() >= self._next_survey:
+        has_others = "," in f"{options.get('host')}{options.get('hostaddr')}"
+        if has_others and time.monotonic() >= self._next_survey:
             self._next_survey = time.monotonic() + SURVEY_INTERVAL
             for host_options in _each_host(options):
                 with suppress(Exception):  # Standbys refuse us.

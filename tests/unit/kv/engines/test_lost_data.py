@@ -96,6 +96,7 @@ async def test_a_flush_is_noticed_at_once_but_a_cache_may_start_empty(name: str)
                     await anext(states)
             await assert_lost(node)
             assert client.dbsize() == 0
+            assert await node.kv.buckets() == ["stock"]
             assert await node.kv.bucket("pages", int).incr("home") == 1
 
             await admin(node, "kv.move", bucket="stock", destination="engine", discard=True)

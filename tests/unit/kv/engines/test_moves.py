@@ -8,7 +8,7 @@ import pytest
 import trio
 
 import microos
-from microos.errors import UnavailableError, UncertainError
+from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.kv._engines.move import BucketMove
 from tests.support.app import PATIENCE
 from tests.support.servers.caches import connect, private, running_cache
@@ -162,3 +162,5 @@ async def test_doctor_reports_unmoved_sessions_but_no_cache(redis_url: str) -> N
         await admin(node, "kv.move", bucket="outdated", destination="engine", discard=True)
         assert await unmoved() == []
         assert await node.kv.buckets() == ["pages", "sessions"]
+        with pytest.raises(RejectedError, match="has no keys"):
+            await admin(node, "kv.move", bucket="sesions", destination="engine", discard=True)
