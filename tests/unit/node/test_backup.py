@@ -123,7 +123,7 @@ def test_restoring_a_backup_of_format_6_without_events_says_so() -> None:
 
         assert [each.action for each in cluster[0].auth.audit()] == ["restore backup"]
         (notice,) = result["notices"]
-        assert "lacks the events, dead letters and consumer offsets" in notice
+        assert "not restored: the events, dead letters and consumer offsets" in notice
         assert len(await cluster[0].events.search("order.placed")) == 1
 
     run_cluster(scenario, 1)
