@@ -315,7 +315,7 @@ class SQLConnections:
             cause = getattr(error, "orig", None) or error  # The wrapper quotes the parameters.
             if isinstance(cause, _ReadOnlyServerError) or _code_of(cause) in DEMOTED:
                 self.sqlalchemy_engine.dispose()
-            if self.kind == "postgresql" and "transaction blocks not allowed" in str(cause):
+            if self.kind == "postgresql" and commits.STATEMENT_POOLING in str(cause):
                 cause = UnsupportedSettingError(
                     "PgBouncer allows no transactions with `pool_mode = statement`; set "
                     "`pool_mode = transaction` for this database or user"

@@ -303,11 +303,12 @@ def test_a_timeout_sends_no_cancel_request(primary: Server, standby: Server) -> 
 
 def test_statement_pooling_works_for_buckets_and_is_refused_for_tables(primary: Server) -> None:
     with running_pgbouncer(primary.url, "pool_mode = statement") as pooler:
-        with started(Keys, pooler.url, 2.0) as store, psycopg.connect(primary.url) as other:
+        with started(Keys, pooler.url, 1.0) as store, psycopg.connect(primary.url) as other:
             store.write("locked")
             other.execute("SELECT FROM microos_keys FOR UPDATE")
-            with pytest.raises(UnavailableError, match="has locked the key"):
-                store.write("locked")
+            for _ in range(5):  # PgBouncer only sometimes passes the server's error on.
+                with pytest.raises(UnavailableError, match="nothing was changed"):
+                    store.write("locked")
             assert store.has("locked")
 
         with blocking.open(settings=SETTINGS) as node:

@@ -55,6 +55,11 @@ CONFIRM = f"SELECT pg_advisory_xact_lock(30796648304045940), {WRITE_TO_LOG}"
 UNCONFIRMED = "the server is waiting for a standby that synchronous_standby_names requires"
 WAIT_CANCELLED = "the commit's wait for a synchronous standby was cancelled"
 
+STATEMENT_POOLING = "transaction blocks not allowed"
+"""PgBouncer's error if a reply leaves a transaction open in statement mode. It then ends the
+session, which rolls the transaction back.
+"""
+
 LOCK_NOT_AVAILABLE = "55P03"
 
 

@@ -317,6 +317,10 @@ class PostgreSQLPool:
         if timeline and position == start - 1 and code in (DIVISION_BY_ZERO, *NO_TIMELINE):
             self._abandon(connection)
             raise PipelineError("the server is no longer the primary that we connected to")
+        text = message.decode(errors="replace")
+        if commits.STATEMENT_POOLING in text:  # PgBouncer has discarded the server's own error.
+            self._abandon(connection)
+            raise PipelineError("the transaction failed, and `pool_mode = statement` hid why", code)
         # The server skips everything after an error, including COMMIT. But neither libpq nor a
         # pooler knows what the server did. Their errors name no source file, or are of class 08.
         is_from_server = failure.error_field(DiagnosticField.SOURCE_FILE) and code[:2] != "08"
@@ -326,7 +330,6 @@ class PostgreSQLPool:
         else:
             self._release(connection)
         index = position - start if start <= position < end and not is_uncertain else None
-        text = message.decode(errors="replace")
         raise PipelineError(text, code, index, is_uncertain=is_uncertain)
 
     def _acquire(self) -> _PostgreSQLConnection:
