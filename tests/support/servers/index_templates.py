@@ -36,7 +36,8 @@ def install_log_template(server: str, name: str) -> str:
     mappings = {
         "dynamic": "strict",
         "_source": {"excludes": ["_data"]},
-        "_routing": {"required": True},
+        # Elasticsearch refuses to override this one, with an error that names it.
+        "_routing": {"required": server.startswith("opensearch")},
         "properties": {
             "@timestamp": {"type": "date"},
             "message": {"type": "text"},
