@@ -30,6 +30,7 @@ from microos.db._backend import (
     RowWrite,
     StoredRow,
 )
+from microos.db._errors import UnsupportedSettingError
 from microos.db._sql_connections import SQLConnections, sa
 from microos.db._sql_statements import (
     ROW_COLUMNS,
@@ -150,12 +151,9 @@ class SQLBackend(SQLConnections):
         self._thread = threading.local()
         """Has `is_identifying` while this thread may use any database."""
         sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_expected_database)
-
-    def _configure(self, connection: Any, record: Any) -> None:
-        super()._configure(connection, record)
         if self.kind == "mysql":
-            with closing(connection.cursor()) as cursor:
-                cursor.execute(MYSQL_SESSION)
+            # This must precede SQLAlchemy's own hook, which chooses its quotes by the SQL mode.
+            sa.event.listen(self.sqlalchemy_engine, "connect", _configure_mysql, insert=True)
 
     # The database's ID.
 
@@ -474,3 +472,16 @@ class SQLBackend(SQLConnections):
                 # Repeat the condition, in case a row has been rewritten since the query.
                 connection.execute(rows.delete().where(*expired, rows.c._id.in_(ids)))
         return len(ids) == PURGE_BATCH_SIZE
+
+
+def _configure_mysql(connection: Any, _: object) -> None:
+    """Make a new session independent of the server's configuration, or raise if it can't be."""
+    connection.set_character_set("utf8mb4")  # The URL may name one that lacks some characters.
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(MYSQL_SESSION)
+        cursor.execute("SHOW VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format')")
+        if dict(cursor.fetchall()) == {"log_bin": "ON", "binlog_format": "STATEMENT"}:
+            raise UnsupportedSettingError(
+                "the server has `binlog_format = STATEMENT`, which rejects all writes at the "
+                "isolation level READ COMMITTED; set it to ROW or MIXED"
+            )

@@ -216,7 +216,7 @@ def running_pgbouncer(database: str, *settings: str) -> Iterator[Server]:
             server.stop()
 
 
-def mariadb(folder: Path, port: int) -> Server:
+def mariadb(folder: Path, port: int, *initial_options: str) -> Server:
     from pymysql import connect
 
     mariadbd = program("mariadbd")
@@ -229,6 +229,7 @@ def mariadb(folder: Path, port: int) -> Server:
     ]
     command += [f"--lc-messages-dir={share}", f"--character-sets-dir={share}/charsets"]
     command += ["--innodb-flush-log-at-trx-commit=2"]  # Survives a crash, without fsync.
+    command += initial_options
     (folder / "data").mkdir()
     scripts = ("system_tables", "performance_tables", "system_tables_data")
     statements = [
@@ -252,6 +253,32 @@ def mariadb(folder: Path, port: int) -> Server:
         connect(host="127.0.0.1", port=port, user=USER, password=PASSWORD).close()
 
     return Server(url, command, check, folder)
+
+
+UNUSUAL_MARIADB_SETTINGS = {
+    "default-time-zone": "-09:30",
+    "skip-character-set-client-handshake": "1",
+    "transaction-isolation": "SERIALIZABLE",
+    "autocommit": "0",
+    "completion-type": "CHAIN",
+    "sql-mode": "ORACLE,EMPTY_STRING_IS_NULL,NO_BACKSLASH_ESCAPES,PAD_CHAR_TO_FULL_LENGTH",
+    "sql-safe-updates": "1",
+    "max-join-size": "10",
+    "max-sort-length": "64",
+    "div-precision-increment": "0",
+    "default-storage-engine": "MyISAM",
+    "innodb-default-row-format": "compact",
+}
+
+
+def unusual_mariadb(folder: Path, port: int) -> Server:
+    """Return a server whose settings must change no result."""
+    initial = ("--lower-case-table-names=1", "--character-set-server=latin1")
+    server = mariadb(folder, port, *initial, "--collation-server=latin1_danish_ci")
+    (folder / "init.sql").write_text("SET GLOBAL sql_select_limit = 3, sql_auto_is_null = 1;\n")
+    server.command += [f"--{name}={value}" for name, value in UNUSUAL_MARIADB_SETTINGS.items()]
+    server.command += [f"--init-file={folder}/init.sql"]
+    return server
 
 
 JVM_OPTIONS = (
@@ -362,5 +389,13 @@ def _search_engine(scheme: str, command: list[str | Path], folder: Path, port: i
 
 DATABASES = {
     function.__name__: function
-    for function in (postgresql, unusual_postgresql, mariadb, cassandra, opensearch, elasticsearch)
+    for function in (
+        postgresql,
+        unusual_postgresql,
+        mariadb,
+        unusual_mariadb,
+        cassandra,
+        opensearch,
+        elasticsearch,
+    )
 }

@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 from microos.db._backend import NEVER, FieldKinds, RowWrite, StoredRow, open_backend
 from microos.db._database import Database, WriteRequest
 from microos.db._errors import UncertainWriteError
-from microos.db._messages import SearchRequest, SearchResponse, TableDefinition
+from microos.db._messages import FieldDefault, SearchRequest, SearchResponse, TableDefinition
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -78,6 +78,18 @@ def mariadb() -> Iterator[str]:
         yield server.url
 
 
+@contextmanager
+def unusual_postgresql() -> Iterator[str]:
+    with running("unusual_postgresql") as server:
+        yield server.url
+
+
+@contextmanager
+def unusual_mariadb() -> Iterator[str]:
+    with running("unusual_mariadb") as server:
+        yield server.url
+
+
 def real(server: Callable[[], AbstractContextManager[str]], *more: pytest.MarkDecorator) -> Any:
     """Mark a server's tests so that they all run in the same worker process."""
     marks = (pytest.mark.srv, pytest.mark.xdist_group(f"backend-{server.__name__}"), *more)
@@ -92,6 +104,7 @@ def shared(name: str) -> Any:
 
 SERVERS = [
     *(sqlite, memory, third_party, real(postgresql, pytest.mark.gate), real(mariadb)),
+    *(real(unusual_postgresql), real(unusual_mariadb)),
     *(shared("cassandra"), shared("opensearch"), shared("elasticsearch")),
 ]
 
@@ -199,7 +212,7 @@ FIELDS: FieldKinds = {
 }
 BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
 VALUES: dict[str, st.SearchStrategy[Any]] = {
-    "text": st.text("1abAé漢🙂'\"%_\\{}:", max_size=3) | st.sampled_from(["1", "true", '{"a":1}']),
+    "text": st.text("1abzAé漢🙂'\"%_\\{}:", max_size=3) | st.sampled_from(["1", "true", '{"a":1}']),
     "integer": st.integers(-2, 2) | st.integers(-(1 << 63), (1 << 63) - 1),
     "float": st.sampled_from([0.0, 1.0, -1.5]) | st.floats(allow_nan=False, allow_infinity=False),
     "boolean": st.booleans(),
@@ -222,9 +235,9 @@ OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
 
 @pytest.mark.slow
 @settings(max_examples=20)  # Storing the records costs much more than searching them.
-@given(data=st.data(), records=RECORDS)
+@given(data=st.data(), records=RECORDS, defaults=st.fixed_dictionaries({}, optional=VALUES))
 def test_searches_agree_with_a_dictionary(
-    database: Database, data: st.DataObject, records: list[dict[str, Any]]
+    database: Database, data: st.DataObject, records: list[dict[str, Any]], defaults: dict[str, Any]
 ) -> None:
     schema = TableDefinition("things", dict(FIELDS))
     for id in ids(database, schema, limit=100):
@@ -233,8 +246,12 @@ def test_searches_agree_with_a_dictionary(
     for id, record in model.items():
         put(database, schema, id, record, mode="create")
 
+    # A record that lacks a field reads as its default.
+    model = {id: defaults | record for id, record in model.items()}
+    sent = {name: FieldDefault(msgspec.to_builtins(each), True) for name, each in defaults.items()}
+
     def draw(field: str, operator: str) -> Any:
-        known = [r[field] for r in records if r.get(field) is not None]
+        known = [r[field] for r in model.values() if r.get(field) is not None]
         values = VALUES[field] | st.sampled_from(known) if known else VALUES[field]
         if operator == "__in":
             values = st.lists(values, max_size=3)
@@ -261,9 +278,11 @@ def test_searches_agree_with_a_dictionary(
             reverse=reverse,
         )
         where = {field + operator: msgspec.to_builtins(value)}
-        found = ids(database, schema, where=where, order_by=order, reverse=reverse, limit=3)
+        found = ids(
+            database, schema, where=where, order_by=order, reverse=reverse, limit=2, defaults=sent
+        )
         assert found == expected
-        assert database.count(schema, where) == len(fitting)
+        assert database.count(schema, where, sent) == len(fitting)
 
 
 @pytest.mark.guarantee("databases", "Queries")
@@ -372,6 +391,66 @@ def test_new_fields_are_added_to_existing_tables(database: Database) -> None:
     database.purge()
     put(database, TableDefinition("grown"), "6", {"c": 1})
     assert ids(again, new, where={"c": 1}) == ["5", "6"]
+
+
+@pytest.mark.guarantee("databases", "Queries")
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "values"),
+    [
+        ("text", ("", "aa", "z")),
+        ("integer", (-1, 0, 2**63 - 1)),
+        ("float", (-0.5, 0.1, 1e300)),
+        ("boolean", (False, False, True)),
+        ("time", ("1999-01-01T00:00:00Z", "2030-01-01T00:00:00Z", "2030-01-01T00:00:00.000001Z")),
+    ],
+)
+def test_a_missing_field_counts_as_its_default(
+    database: Database, kind: Any, values: tuple[Any, Any, Any]
+) -> None:
+    low, default, high = values
+    old = TableDefinition(f"older_{kind}", {})
+    new = TableDefinition(old.name, {"x": kind, "n": "integer"})
+    put(database, old, "b", {})
+    put(database, old, "g", {"x": high})  # It had the field before that was indexed.
+    for id, value in (("a", low), ("c", default), ("e", None), ("f", high)):
+        put(database, new, id, {"x": value, "n": 1})
+    put(database, old, "d", {})  # The older release is still running.
+    defaults = {"x": FieldDefault(default, is_nullable=True), "n": FieldDefault(1)}
+
+    def found(where: dict[str, Any], **search: Any) -> str:
+        matches = ids(database, new, where=where, defaults=defaults, limit=1, **search)
+        assert search or database.count(new, where, defaults) == len(matches)
+        return "".join(matches)
+
+    assert found({"x__gte": default, "x__lt": high}) == ("abcd" if low == default else "bcd")
+    assert found({"x__in": [low, default], "n": 1}) == "abcd"
+    assert found({"x": high}) == "fg"
+    assert found({"x": None}) == "e"
+    assert found({}, order_by="x") == "abcdfg"
+    assert found({"n": 1}, order_by="x", reverse=True) == "gfdcba"
+    assert found({"x__lte": default}, order_by="n") == "abcd"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("table", ["line", "money", "MixedCase", "order"])
+def test_no_name_is_reserved(database: Database, table: str) -> None:
+    fields = ("xmin", "ctid", "tableoid", "DB_ROW_ID", "fts_doc_id", "rowid", "primary")
+    schema = TableDefinition(table, dict.fromkeys(fields, "integer"))
+    data = msgspec.json.encode(dict.fromkeys(fields, 7)).decode()
+    requests = [WriteRequest(schema, id, data, "put", None, None, ()) for id in "abc"]
+    put(database, schema, "a", {})
+    if database.backend.has_transactions:
+        rows = [StoredRow(id, 1, 1, NEVER, data) for id in "bc"]
+        values = dict.fromkeys(fields, 7)
+        assert database.backend.write([RowWrite(table, row, values, 0) for row in rows])
+    for request in requests:
+        database.write(*request)
+
+    again = Database("test", database.backend, time.time)  # Another node.
+    assert again.tables()[table] == schema.fields
+    for field in fields:
+        assert ids(again, schema, where={field: 7}, order_by=field, limit=2) == ["a", "b", "c"]
 
 
 def test_a_server_reports_its_time(database: Database) -> None:
