@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import threading
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
@@ -31,7 +30,8 @@ from microos.db._backend import (
     StoredRow,
 )
 from microos.db._errors import UnsupportedSettingError
-from microos.db._sql_connections import SQLConnections, sa
+from microos.db._sql_connections import sa
+from microos.db._sql_identity import ID_TABLE, VerifiedConnections
 from microos.db._sql_statements import (
     ROW_COLUMNS,
     Fields,
@@ -44,9 +44,6 @@ from microos.errors import RejectedError
 
 PURGE_BATCH_SIZE = 900
 """The maximum number of rows per `purge` call. Old SQLite versions allow only 999 parameters."""
-
-ID_TABLE = "_database"
-"""The table that stores the ID of the database, and its catalog (`db/_catalog.py`)."""
 
 INDEX_NAME_LENGTH = 63
 """PostgreSQL's limit."""
@@ -129,7 +126,7 @@ class _VersionMismatchError(Exception):
     """A row doesn't have the required version."""
 
 
-class SQLBackend(SQLConnections):
+class SQLBackend(VerifiedConnections):
     """A SQL database. See `DatabaseBackend` for the methods."""
 
     has_transactions = True
@@ -147,43 +144,11 @@ class SQLBackend(SQLConnections):
         self._file: tuple[int, int] | None = None
         """The device and inode numbers of the open SQLite file."""
         self._reserved = re.compile(RESERVED_COLUMNS[self.kind])
-        self._expected_id = ""
-        self._thread = threading.local()
-        """Has `is_identifying` while this thread may use any database."""
-        sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_expected_database)
         if self.kind == "mysql":
             # This must precede SQLAlchemy's own hook, which chooses its quotes by the SQL mode.
             sa.event.listen(self.sqlalchemy_engine, "connect", _configure_mysql, insert=True)
 
     # The database's ID.
-
-    def expect(self, id: str) -> None:
-        """Refuse connections to a database with another ID from now on, except in `identify`."""
-        self._expected_id = id
-
-    def _require_expected_database(self, connection: Any, record: Any, _: object) -> None:
-        """Check the ID once for each connection.
-
-        The pool replaces a closed connection without any request failing, and the host name may
-        lead to another server by then.
-        """
-        expected = self._expected_id
-        if record.info.get("id", "") == expected or "is_identifying" in vars(self._thread):
-            return
-        query = f"SELECT _data FROM {self._quote(ID_TABLE)} WHERE _id = 'id'"
-        with closing(connection.cursor()) as cursor:
-            if self.kind == "postgresql":
-                cursor.execute(f"SELECT 1{self._local_role}; {query}", ())
-                while cursor.nextset():
-                    pass
-            else:
-                cursor.execute(query)
-            rows = cursor.fetchall()
-        if [id for (id,) in rows] != [expected]:
-            raise self.driver.OperationalError(
-                "the URL now points to a different database than before"
-            )
-        record.info["id"] = expected
 
     def identify(self, proposed: str) -> str:
         """Return the database's ID, storing `proposed` if it has none."""
@@ -191,13 +156,10 @@ class SQLBackend(SQLConnections):
         # Look at the file first. If it were deleted while we read, we would otherwise remember that
         # it is missing, see no change from then on, and keep writing to the deleted file.
         file = self._file_identity()
-        self._thread.is_identifying = True
-        try:
+        with self.any_database():
             self._drop_outdated_connections()
             existing = self._ensure_id_table()
             row = existing if existing is not None else self._propose_id(proposed)
-        finally:
-            del self._thread.is_identifying
         self._file = file or self._file_identity()
         return row.data
 
