@@ -217,7 +217,8 @@ class SQLBackend(VerifiedConnections):
         spellings = {}
         with self.connect() as connection:
             for table, column, type in connection.exec_driver_sql(LIST_COLUMNS[self.kind]):
-                columns.setdefault(table, {})[column] = type.lower()
+                # PostgreSQL quotes some types if it has `quote_all_identifiers`.
+                columns.setdefault(table, {})[column] = type.lower().strip('"')
             if self.kind == "mysql":
                 comments = connection.exec_driver_sql(LIST_MYSQL_SPELLINGS).scalars()
                 spellings = {comment.lower(): comment for comment in comments}
