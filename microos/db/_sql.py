@@ -12,6 +12,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -99,7 +100,7 @@ READ_TIME = {
 }
 
 RESERVED_COLUMNS = {
-    "sqlite": "",
+    "sqlite": "(?i)rowid|oid",
     "postgresql": "tableoid|xmin|cmin|xmax|cmax|ctid",
     "mysql": "(?i)db_row_id|db_trx_id|db_roll_ptr|fts_doc_id",
 }
@@ -144,6 +145,8 @@ class SQLBackend(VerifiedConnections):
         self._file: tuple[int, int] | None = None
         """The device and inode numbers of the open SQLite file."""
         self._reserved = re.compile(RESERVED_COLUMNS[self.kind])
+        self._columns: Mapping[str, Mapping[str, str]] = {}
+        """The type of each column, by table, when we last looked."""
         if self.kind == "mysql":
             # This must precede SQLAlchemy's own hook, which chooses its quotes by the SQL mode.
             sa.event.listen(self.sqlalchemy_engine, "connect", _configure_mysql, insert=True)
@@ -223,6 +226,7 @@ class SQLBackend(VerifiedConnections):
                 comments = connection.exec_driver_sql(LIST_MYSQL_SPELLINGS).scalars()
                 spellings = {comment.lower(): comment for comment in comments}
 
+        self._columns = columns
         tables = {}
         for table, types in columns.items():
             # The database may also hold the application's own tables.
@@ -230,13 +234,16 @@ class SQLBackend(VerifiedConnections):
                 tables[spellings.get(table, table)] = {
                     column.lstrip("_"): kinds[type]
                     for column, type in types.items()
-                    if type in kinds and self._column(column.lstrip("_")) == column
+                    if type in kinds and self._column(table, column.lstrip("_")) == column
                 }
         return tables
 
-    def _column(self, field: str) -> str:
+    def _column(self, table: str, field: str) -> str:
         """Return the name of a field's column."""
-        return f"_{field}" if field and self._reserved.fullmatch(field) else field
+        # Older versions of SQLite accepted the names that it now reserves.
+        if self._reserved.fullmatch(field) and field not in self._columns.get(table, ()):
+            return f"_{field}"
+        return field
 
     def prepare(self, table: str, fields: FieldKinds) -> None:
         while True:
@@ -245,7 +252,7 @@ class SQLBackend(VerifiedConnections):
             if existing is None:
                 statements += self._create_table(table)
             missing = {
-                self._column(name): kind
+                self._column(table, name): kind
                 for name, kind in fields.items()
                 if name not in (existing or {})
             }
@@ -336,7 +343,9 @@ class SQLBackend(VerifiedConnections):
         # Rows share an INSERT if they are in the same table and have values for the same fields.
         inserts: dict[tuple[str, Fields], list[dict[str, Any]]] = {}
         for write in ordered:
-            values = {self._column(name): value for name, value in write.fields.items()}
+            values = {
+                self._column(write.table, name): value for name, value in write.fields.items()
+            }
             fields = tuple((name, type(value)) for name, value in values.items())
             columns = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True))
             columns.update(values)
@@ -406,16 +415,16 @@ class SQLBackend(VerifiedConnections):
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         with self.connect() as connection:
-            rows = connection.execute(*search_query(table, self._for_columns(query))).all()
+            rows = connection.execute(*search_query(table, self._for_columns(table, query))).all()
         return [StoredRow(*row) for row in rows]
 
     def count(self, table: str, query: RowQuery) -> int:
         with self.connect() as connection:
-            return int(connection.scalar(*count_query(table, self._for_columns(query))))
+            return int(connection.scalar(*count_query(table, self._for_columns(table, query))))
 
-    def _for_columns(self, query: RowQuery) -> RowQuery:
+    def _for_columns(self, table: str, query: RowQuery) -> RowQuery:
         """Replace the names of a query's fields with those of their columns."""
-        column = self._column
+        column = partial(self._column, table)
         return replace(
             query,
             conditions=tuple(

@@ -204,3 +204,15 @@ def test_a_write_with_a_stale_version_changes_nothing() -> None:
 
         rows = backend.read_many("orders", ["a", "b", "deleted"])
     assert {row.id: row.version for row in rows} == {"a": 1, "b": 1}
+
+
+def test_a_column_with_a_name_that_sqlite_now_reserves_stays_in_use() -> None:
+    with closing(SQLBackend("sqlite://", 1)) as backend:
+        with cursor_of(backend) as cursor:
+            cursor.execute("CREATE TABLE t (_id, _version, _created, _expires, _data, oid integer)")
+            cursor.execute(f"INSERT INTO t VALUES ('a', 1, 1, {NEVER}, '{{\"oid\":7}}', 7)")
+        database = Database("shop", backend, time.time)
+
+        assert database.count(TableDefinition("t", {"oid": "integer"}), {"oid": 7}) == 1
+        with cursor_of(backend) as cursor:
+            assert cursor.execute("SELECT * FROM t").description[-1][0] == "oid"
