@@ -248,6 +248,7 @@ def build_features(
         task_store,
         leader_tasks,
         application_finder,
+        primaries,
         offer=host.serve_builtin,
     )
 

@@ -40,6 +40,7 @@ from microos.errors import (
 )
 from microos.event._events import Events
 from microos.event._writer import EventWriter
+from microos.kv._engines.primaries import Primaries, PrimaryCheck
 from microos.router._routing import Routing
 from microos.service._service import Service
 from microos.sync._leader_task import LeaderTask, LeaderTasks
@@ -130,6 +131,7 @@ class Databases(Handle):
         tasks: TaskStore,
         leader_tasks: LeaderTasks,
         application: ApplicationFinder,
+        primaries: Primaries,
         *,
         offer: Callable[[Service], None],
     ) -> None:
@@ -144,6 +146,7 @@ class Databases(Handle):
         self._node_name = kernel.name
         self._offer_service = offer
         self._tasks = tasks
+        self._primaries = primaries
         self._leader_tasks = leader_tasks
         self._application = application
 
@@ -271,6 +274,7 @@ class Databases(Handle):
             self._kernel,
             self._discovery,
             self._config,
+            self._primary_check(name),
             name=name,
             node=self._node_name,
             url=url,
@@ -296,6 +300,9 @@ class Databases(Handle):
         self._kernel.telemetry.add_queues(database.queues)
         self._offer_service(service)
         database.announce()
+
+    def _primary_check(self, name: str) -> PrimaryCheck:
+        return self._primaries.check_for(f"database {name}", f"microos db deregister {name}")
 
     def _close_with_node(self, connections: _Connections) -> None:
         """Close connections when the node stops, even if it is cancelled or aborts its shutdown."""
@@ -424,7 +431,8 @@ class Databases(Handle):
 
         The cluster records which database each name refers to, and rejects any node that tries to
         serve a different database under that name. This method removes the association without
-        deleting any data.
+        deleting any data. It also accepts a PostgreSQL server that has been restored, and so looks
+        like a former primary.
 
         Args:
             name: The name that was passed to `serve`.
@@ -459,6 +467,7 @@ class Databases(Handle):
 
         from microos.db._service import assignments
 
+        await self._primary_check(name).accept(timeout)
         await assignments(self._config).update(unassign, timeout=timeout)
 
 

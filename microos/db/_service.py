@@ -58,6 +58,7 @@ from microos.errors import (
 from microos.event._record import EventRecord
 from microos.event._topic import check_publishable, require_write
 from microos.event._writer import EventWriter
+from microos.kv._engines.primaries import PrimaryCheck
 from microos.service._service import Service
 
 R = TypeVar("R")
@@ -105,6 +106,7 @@ class ServedDatabase:
         kernel: Kernel,
         discovery: Discovery,
         config: Config,
+        primary_check: PrimaryCheck,
         *,
         name: str,
         node: str,
@@ -118,6 +120,7 @@ class ServedDatabase:
         self._kernel = kernel
         self._discovery = discovery
         self._config = config
+        self._primary_check = primary_check
         self._assignments = assignments(config)
         self._node_name = node
         self._url_template = url
@@ -359,6 +362,8 @@ class ServedDatabase:
         # Importing a driver can take seconds, so keep it off the event loop. The additional
         # connection is for the health check.
         backend = await self._kernel.runtime.work(partial(open_backend, url, self._threads + 1))
+        if hasattr(type(backend), "avoid_former_primaries"):
+            backend.avoid_former_primaries(self._primary_check)  # type: ignore[attr-defined]
         self._url = url
         self._config_values = config_values
         self._database = Database(self.name, backend, self._time)
