@@ -150,6 +150,18 @@ class SQLBackend(VerifiedConnections):
         if self.kind == "mysql":
             # This must precede SQLAlchemy's own hook, which chooses its quotes by the SQL mode.
             sa.event.listen(self.sqlalchemy_engine, "connect", _configure_mysql, insert=True)
+        elif self.kind == "postgresql":
+            sa.event.listen(self.sqlalchemy_engine, "connect", self._require_unicode)
+
+    def _require_unicode(self, connection: Any, _: object) -> None:
+        encoding = connection.info.parameter_status("server_encoding")
+        # SQL_ASCII stores UTF-8 as it is. The source of a copy needs no primary, and takes no text.
+        if encoding not in (None, "UTF8", "SQL_ASCII") and self.needs_primary:
+            connection.close()
+            raise UnsupportedSettingError(
+                f"its server_encoding is {encoding}, which can't store all text; create a "
+                "database with ENCODING UTF8, and move any tables with `copy_database`"
+            )
 
     # The database's ID.
 
