@@ -353,8 +353,8 @@ class EngineClient:
         start = 0
         for job, end, reads_marker in ends:
             own = results[start:end]
-            if reads_marker and (error := self._marker_problem(job.request, own.pop())):
-                own = [each if _is_definite(each) else error for each in own]
+            if reads_marker and (problem := self._marker_problem(job.request, own.pop())):
+                own = [each if _is_definite(each) else problem for each in own]
             finished.setdefault(job.post, []).append((job, own))
             start = end
         for post, outcomes in finished.items():
