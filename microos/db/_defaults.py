@@ -62,7 +62,7 @@ def _evaluate(cls: Any, field: RecordField) -> Any:
     if hasattr(cls, "__attrs_attrs__"):
         import attrs
 
-        default = attrs.fields_dict(cls)[field.name].default
+        default: Any = attrs.fields_dict(cls)[field.name].default
         if hasattr(default, "factory"):
             return _COMPUTED if default.takes_self else default.factory()
         return None if default is attrs.NOTHING else default

@@ -108,7 +108,7 @@ class IndexedFields:
             default = self._normalize(field, msgspec.convert(value, TYPES[self.kinds[field]]))
         except (msgspec.ValidationError, RejectedError):
             return None
-        return default[: limits.DB_STRING_LENGTH] if isinstance(default, str) else default  # type: ignore[no-any-return]
+        return default[: limits.DB_STRING_LENGTH] if isinstance(default, str) else default
 
     def _as_text(self, field: str, value: object) -> str:
         # Within a union, UUIDs and dates are encoded with a type tag, so they don't decode as

@@ -363,7 +363,7 @@ class ServedDatabase:
         # connection is for the health check.
         backend = await self._kernel.runtime.work(partial(open_backend, url, self._threads + 1))
         if hasattr(type(backend), "avoid_former_primaries"):
-            backend.avoid_former_primaries(self._primary_check)  # type: ignore[attr-defined]
+            backend.avoid_former_primaries(self._primary_check)
         self._url = url
         self._config_values = config_values
         self._database = Database(self.name, backend, self._time)

@@ -89,7 +89,8 @@ LIST_COLUMNS = {
 
 LIST_MYSQL_SPELLINGS = (
     "SELECT table_comment FROM information_schema.tables "
-    "WHERE table_schema = DATABASE() AND @@lower_case_table_names = 1"
+    "WHERE table_schema = DATABASE() AND @@lower_case_table_names = 1 "
+    "AND CAST(lower(table_comment) AS BINARY) = CAST(table_name AS BINARY)"
 )
 """A server that stores table names in lowercase leaves their spelling in our comments."""
 

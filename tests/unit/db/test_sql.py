@@ -9,7 +9,9 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, cast
 
 import psycopg
@@ -219,6 +221,19 @@ def test_statements_have_a_time_limit(backend: SQLBackend) -> None:
             name = "idle_transaction_timeout" if is_mysql else "idle_in_transaction_session_timeout"
             idle = connection.exec_driver_sql(f"SELECT @@{name}" if is_mysql else f"SHOW {name}")
             assert idle.one() == (IDLE_TIMEOUT if is_mysql else f"{IDLE_TIMEOUT}s",)
+
+
+@pytest.mark.srv
+def test_the_clock_of_mysql_is_steady_when_daylight_saving_time_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+    change = datetime(2026, 10, 25, 1, tzinfo=UTC).timestamp()
+    with running("mariadb") as server, closing(SQLBackend(server.url, 1)) as backend:
+        for now in (change - 1800.0, change + 1800.0):  # Both are 02:30 in local time.
+            with cursor_of(backend) as cursor:
+                cursor.execute(f"SET timestamp = {now}")
+            assert backend.time() == pytest.approx(now, abs=0.001)
 
 
 def test_a_url_can_require_tls(server: Server) -> None:
