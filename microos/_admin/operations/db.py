@@ -66,6 +66,7 @@ class RecordDeleted(Struct):
 
 class DatabaseDeregistered(Struct):
     database: str
+    table: str = ""
 
 
 @operation("db", scope="microos:db:read", command=None, show=table("database kind node health"))
@@ -237,20 +238,32 @@ async def delete(
     return RecordDeleted(id)
 
 
+def _lost_thing(arguments: Mapping[str, Any]) -> str:
+    database = f"database {arguments['database']}"
+    return f"table {arguments['table']} of {database}" if arguments.get("table") else database
+
+
 @operation(
     "db.deregister",
     scope="microos:db:write",
-    confirm="the name {database} will be released for reuse by another database",
-    show="database {database} deregistered",
+    confirm=lambda arguments: f"the name of {_lost_thing(arguments)} will be released for reuse",
+    show=lambda _, arguments: [f"{_lost_thing(arguments)} deregistered"],
 )
-async def deregister(node: Node, database: DatabaseName, *, timeout: float) -> DatabaseDeregistered:
-    """Release the name of a database that has been lost.
+async def deregister(
+    node: Node, database: DatabaseName, *, table: Name = "", timeout: float
+) -> DatabaseDeregistered:
+    """Release the name of a database or a table that has been lost.
 
     The cluster binds each name to one database, and rejects attempts to serve a different database
     under the same name. This command removes the binding, so that the name DATABASE can be reused.
     If you have the scope `microos:monitor:write`, it also stops listing the database as down.
+
+    Args:
+        table: Release only this table, which has been dropped. Its next use creates it again.
     """
-    await node.db.deregister(database, timeout=timeout)
+    await node.db.deregister(database, table=table, timeout=timeout)
+    if table:
+        return DatabaseDeregistered(database, table)
     with suppress(MicroosError):  # It isn't listed, or else `doctor` says how to forget it.
         await node.monitor.forget_service(f"db.{database}", timeout=timeout)
     return DatabaseDeregistered(database)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -65,6 +67,13 @@ def test_an_application_and_the_command_line_use_the_same_records(tmp_path: Path
         wrong = microos("search", "shop", "orders", "total=x")
         assert wrong.returncode == 5
         assert "cannot compare integer field 'total' with a value of type str" in wrong.stderr
+
+        with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+            connection.execute("DROP TABLE orders")
+        accept = ("deregister", "shop", "--table", "orders")
+        assert " ".join(accept) in " ".join(microos("count", "shop", "orders").stderr.split())
+        assert output(*accept, "--yes") == "table orders of database shop deregistered\n"
+        assert "does not exist" in microos("count", "shop", "orders").stderr
         eventually(lambda: nodes.all[0].terminate() == 0, "the node has stopped")
 
 
