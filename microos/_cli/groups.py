@@ -31,7 +31,7 @@ SECTIONS = {
     "db": {"Read": "list read search count", "Write": "put delete deregister"},
     "event": {
         "Event": "publish tail search",
-        "Consumer group": "groups delete-group",
+        "Consumer group": "groups adopt-group delete-group",
         "Failure": "failing dead-letters retry skip discard",
         "Storage": "retention",
     },

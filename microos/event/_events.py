@@ -26,7 +26,7 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.values import UNTYPED
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
-from microos.errors import RejectedError
+from microos.errors import RejectedError, UncertainError
 from microos.event._groups.commands import DeleteGroup, FailingAction
 from microos.event._groups.info import GroupInfo
 from microos.event._groups.state_machine import GroupStateMachine
@@ -445,6 +445,43 @@ class Events(Handle):
                 lag=info.lag,
                 dead_letters=info.dead_letters,
             )
+
+    async def adopt_group(self, group: str, *, timeout: float = TIMEOUT) -> None:
+        """Take over a consumer group on Kafka from the cluster that this one replaces.
+
+        A group belongs to one cluster, so that a copy of the application doesn't take its events.
+        After this call, our consumers continue from the group's offsets, and the other cluster's
+        stand by. Repeating it is safe, also after a cancellation.
+
+        Args:
+            group: The name of the group.
+            timeout: Seconds to wait for Kafka. Defaults to 5.
+
+        Raises:
+            ConflictError: If the group has running consumers in Kafka.
+            RejectedError: If this cluster has no such group, or doesn't use Kafka.
+            UnauthorizedError: If the caller may not read the group's topics, or lacks the scope
+                `microos:event:write`.
+            UnavailableError: If Kafka is unreachable, so nothing was changed.
+            UncertainError: If the group may or may not have been adopted.
+        """
+        require_str("group", group)
+        require_seconds("timeout", timeout)
+        self._access.require_scope("event.adopt_group", "microos:event:write")
+        state = self._parts.consumer_groups.state_machine.groups.get(group)
+        if self._broker is None or state is None:
+            raise RejectedError(
+                f"this cluster has no consumer group {group!r} on Kafka; check `microos event "
+                "groups` and the setting event.backend"
+            )
+        require_read(self._access, state.patterns)
+        with self._kernel.runtime.clock.timeout(timeout):
+            return await self._broker.adopt_group(group)
+        raise UncertainError(
+            f"Kafka did not respond within {timeout:g} s, so consumer group {group!r} may or may "
+            "not have been adopted; try again",
+            reason="deadline",
+        )
 
     def _authorize_deletion(self, name: str) -> None:
         """Raise `UnauthorizedError` unless the current actor may delete a group."""

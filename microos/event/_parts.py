@@ -124,8 +124,14 @@ class EventParts:
         groups = self.failures.summarize(await self.failures.first_position())
         lags = [await self._lag.measure(each.name) for each in groups]
         return [
-            msgspec.structs.replace(each, lag=lag, oldest=oldest)
-            for each, (lag, oldest) in zip(groups, lags, strict=True)
+            msgspec.structs.replace(
+                each,
+                lag=found.lag,
+                oldest=found.oldest,
+                lost=each.lost + found.expired,
+                lost_topics=tuple(dict.fromkeys((*found.lost_topics, *each.lost_topics))),
+            )
+            for each, found in zip(groups, lags, strict=True)
         ]
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -106,6 +106,16 @@ class ReadEventsRequest(msgspec.Struct, frozen=True, array_like=True):
     """Whether to run `EventStore.status` instead."""
 
 
+class GroupLag(NamedTuple):
+    """How far a group is behind, and the losses that its next consumer will record."""
+
+    lag: int = 0
+    oldest: float = 0.0
+    """The Unix time of the oldest unhandled event, or 0."""
+    expired: int = 0
+    lost_topics: tuple[str, ...] = ()
+
+
 class EventStore(Protocol):
     """A totally ordered log of events. A read that reaches unavailable ones fails with `GAP`."""
 
@@ -180,8 +190,15 @@ class EventBroker(Protocol):
     ) -> BrokerSubscription:
         """Start reading values of type `hint`, at the end or else at the filter's `since`."""
 
-    async def lag(self, name: str, group: ConsumerGroup, *, with_age: bool) -> tuple[int, float]:
+    async def lag(self, name: str, group: ConsumerGroup, *, with_age: bool) -> GroupLag:
         """Return a group's lag and, with `with_age`, the Unix time of its oldest event."""
 
     async def delete_group(self, name: str) -> None:
-        """Delete a group's offsets, or raise `ConflictError` if it still has consumers."""
+        """Delete a group's offsets unless they are another cluster's.
+
+        Raises:
+            ConflictError: If the group still has consumers.
+        """
+
+    async def adopt_group(self, name: str) -> None:
+        """Take a group over from another cluster, or raise `ConflictError` if it has consumers."""

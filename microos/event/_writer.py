@@ -19,6 +19,7 @@ from microos._base.encoding.codec import DECODE_ERRORS, encode
 from microos._base.python.arguments import require_str
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.durations import SpanDurations
+from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span import EVENT_ID
 from microos._base.values import UNTYPED, Codec
 from microos._kernel.execution.handle import context_for_node, current_front_end, in_caller, in_node
@@ -107,6 +108,11 @@ class EventWriter:
         """Return whether a topic's events go to the broker rather than to the store."""
         return self._broker is not None and is_broker_topic(topic)
 
+    def _is_for_broker(self, record: EventRecord) -> bool:
+        # A retried dead letter is for one group, which also reads the store. In the broker, all
+        # other consumers of the topic would get it, and it would replace its key's latest value.
+        return self.is_in_broker(record.topic) and not is_redelivery(record)
+
     def _check_publishable(self, topic: str) -> None:
         check_publishable(topic)
         if self._broker is not None and is_broker_topic(topic):
@@ -181,7 +187,7 @@ class EventWriter:
                 first = len(positions)  # The index of the batch's first record.
                 duplicates: Collection[int]  # Their indexes within the batch.
                 try:
-                    if self._broker is not None and is_broker_topic(stamped[first].topic):
+                    if self._broker is not None and self._is_for_broker(stamped[first]):
                         positions += await self._broker.publish(batch, timeout)
                         duplicates = ()  # A broker doesn't deduplicate.
                     else:
@@ -221,7 +227,8 @@ class EventWriter:
     async def _require_data_dirs(self, topic: str, timeout: float) -> float:
         # Platform events and dead letters are the platform's own writes. Refusing a dead letter
         # would stall its group, even if all of the application's events are safe in a broker.
-        if not is_broker_topic(topic):
+        # With a broker, the store gets nothing else but the retries of those dead letters.
+        if self._broker is not None or not is_broker_topic(topic):
             return timeout
         return await self._kernel.log.require_data_dirs(f"the event on {topic!r}", timeout)
 
@@ -274,13 +281,13 @@ class EventWriter:
         if len(records) != 1:
             return self._split(records)
         # This is by far the most common case, and needs no measuring.
-        if self.is_in_broker(records[0].topic):
+        if self._is_for_broker(records[0]):
             return [records]
         return [[encode(records[0])]]
 
     def _split(self, records: list[EventRecord]) -> Iterator[list[Any]]:
         """Yield one batch at a time, so that the records aren't all copied at once."""
-        for is_for_broker, run in groupby(records, lambda record: self.is_in_broker(record.topic)):
+        for is_for_broker, run in groupby(records, self._is_for_broker):
             if is_for_broker:
                 yield from in_batches(run, lambda record: (record.data,))
             else:
@@ -289,13 +296,26 @@ class EventWriter:
     async def append_dead_letter(self, record: EventRecord) -> int:
         """Store a dead letter, and return its position.
 
-        The broker gets a copy of its own events' dead letters, for other consumers and tools.
+        The broker gets a copy of its own events' dead letters, for other consumers and tools,
+        unless it rejects that.
         """
         appended = await self.append(record.topic, [record], TIMEOUT)
         source = record.topic.removesuffix(DEAD_LETTER_SUFFIX)
         if self._broker is not None and is_broker_topic(source):
             copy = msgspec.structs.replace(record, time=int(self._clock.wall() * 1e6))
-            await self._broker.publish([copy], TIMEOUT)
+            try:
+                await self._broker.publish([copy], TIMEOUT)
+            except RejectedError as error:
+                # We may have no right to write beside another team's topic. That must not block
+                # the event's key, since the dead letter itself is stored.
+                log_event(
+                    self._kernel.runtime.observe,
+                    "warning",
+                    "messages.message_failed",
+                    subscriber=record.metadata[FAILED_GROUP],
+                    topic=source,
+                    error=f"the dead letter has no copy in {self._broker.name}: {error}",
+                )
         return appended.positions[0]
 
     def record(

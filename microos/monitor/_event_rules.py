@@ -72,13 +72,20 @@ def _check_losses(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             )
             if group.lost:
                 problem += f"; it has lost {lost}"
-        elif group.lost and (
+        elif (group.lost or group.lost_topics) and (
             not group.consumers or snapshot.time - group.lost_at < snapshot.loss_window
         ):
-            problem = (
-                f"consumer group {group.name} has lost {lost}, because they expired or a restored "
-                "backup lacked them"
-            )
+            losses = []
+            if group.lost:
+                losses.append(
+                    f"has lost {lost}, because they expired or a restored backup lacked them"
+                )
+            if group.lost_topics:
+                losses.append(
+                    f"may have lost events of {format_names(group.lost_topics)}, which Kafka has "
+                    "deleted, replaced or truncated"
+                )
+            problem = f"consumer group {group.name} {', and '.join(losses)}"
         else:
             continue
         advice = _start_or_delete(group)
@@ -95,6 +102,20 @@ def _check_losses(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             problem=problem,
             advice=advice,
         )
+
+
+def _check_rejections(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for group in snapshot.groups:
+        if group.rejection:
+            problem, _, advice = group.rejection.removeprefix("event.backend: ").partition("; ")
+            yield Finding(
+                "group_rejected",
+                "critical",
+                kind="group",
+                subject=group.name,
+                problem=f"consumer group {group.name} cannot read its events: {problem}",
+                advice=advice or "check Kafka's ACLs and configuration",
+            )
 
 
 def _start_or_delete(group: GroupInfo) -> str:
@@ -231,6 +252,7 @@ EVENT_RULES = (
     _check_unavailable_events,
     _check_shares,
     _check_losses,
+    _check_rejections,
     _check_failing_events,
     _check_dead_letters,
     _check_lag,

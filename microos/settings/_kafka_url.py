@@ -14,6 +14,7 @@ LEGAL_TOPIC = re.compile(r"[A-Za-z0-9._-]{1,245}")
 """Kafka allows 249 characters, of which the suffix of a dead letter topic takes four."""
 
 _DEFAULTS = {
+    "allow.auto.create.topics": "false",
     "client.id": "microos",
     "log_level": "0",  # librdkafka would write to stderr; its errors reach us as callbacks.
     "reconnect.backoff.max.ms": "1000",
@@ -26,9 +27,21 @@ _RESERVED = frozenset(
     acks request.required.acks enable.idempotence transactional.id delivery.report.only.error
     bootstrap.servers metadata.broker.list group.id group.instance.id group.protocol
     partition.assignment.strategy enable.auto.commit auto.offset.reset enable.partition.eof
+    blacklist
     """.split()  # noqa: SIM905
 )
 """The options on which the delivery guarantees depend."""
+
+_SAFE_VALUES = {
+    # A topic that the brokers create has their defaults, which are usually a single replica.
+    "allow.auto.create.topics": ("false",),
+    "isolation.level": ("read_committed",),
+    # These keep a key's events in one partition, and so in order.
+    "partitioner": (
+        *("murmur2_random", "murmur2", "consistent_random", "consistent"),
+        *("fnv1a_random", "fnv1a"),
+    ),
+}
 
 
 class KafkaUrl(msgspec.Struct, frozen=True):
@@ -112,6 +125,9 @@ def _parse_query(query: str) -> dict[str, str]:
         if name.removeprefix("topic.") in _RESERVED:
             raise ValueError(f"microos sets the option {name} itself; remove it from the URL")
         options[name] = unquote(value)
+        allowed = _SAFE_VALUES.get(name.removeprefix("topic."))
+        if allowed and options[name].lower() not in allowed:
+            raise ValueError(f"the option {name} must be {' or '.join(allowed)}")
     return options
 
 

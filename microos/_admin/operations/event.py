@@ -101,6 +101,10 @@ class FailureResolved(Struct):
     """False if the event had already been handled, retried, skipped or dead-lettered."""
 
 
+class GroupAdopted(Struct):
+    group: str
+
+
 class GroupDeleted(Struct):
     group: str
 
@@ -504,6 +508,25 @@ async def delete_group(
     """
     await node.events.delete_group(group, timeout=timeout)
     return GroupDeleted(group)
+
+
+@operation(
+    "event.adopt_group",
+    scope="microos:event:write",
+    confirm="this cluster will take the events of consumer group {group} from the one that has it",
+    show="consumer group {group} adopted",
+)
+async def adopt_group(node: Node, group: GroupName, *, timeout: float) -> GroupAdopted:
+    """Take over a consumer group on Kafka from the cluster that this one replaces.
+
+    A group belongs to one cluster, so a restored or rebuilt one stands by until you run this. Stop
+    the other cluster's consumers first. The group keeps its offsets.
+
+    Example:
+        microos event adopt-group mailer
+    """
+    await node.events.adopt_group(group, timeout=timeout)
+    return GroupAdopted(group)
 
 
 def _show_retention(policy: Any, _: Arguments) -> Output:

@@ -17,6 +17,9 @@ CRASHES_MAX = 2
 
 REPORTED_LETTERS_MAX = 256
 
+BROKER_TOPICS_MAX = 1000
+"""How many of a group's topics in an `EventBroker` the cluster remembers."""
+
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH)]
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 _Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -277,6 +280,34 @@ class ListDeadLetters(msgspec.Struct, frozen=True, array_like=True, tag=13):
     """Whether some of them may have been skipped without a record."""
 
 
+class BrokerTopic(msgspec.Struct, frozen=True, array_like=True):
+    """A topic in an `EventBroker`, and how far a group has come in it."""
+
+    id: _Text
+    """Differs for a later topic with the same name. It is empty if the broker has no IDs."""
+    offsets: dict[_Count, _Position]
+    """The first unhandled offset, by partition. It is 0 for those that aren't listed."""
+
+
+class UpdateBrokerState(msgspec.Struct, frozen=True, array_like=True, tag=14):
+    """Change a group's `BrokerState`. Whatever is left out stays as it is."""
+
+    group: _Name
+    time: _Time
+    """The current Unix time according to the consumer."""
+    patterns: (
+        Annotated[tuple[_Text, ...], msgspec.Meta(max_length=limits.TOPIC_PATTERNS)] | None
+    ) = None
+    starts: Annotated[dict[_Text, BrokerTopic], msgspec.Meta(max_length=BROKER_TOPICS_MAX)] = {}
+    """The existing topics of the patterns that are new."""
+    topics: Annotated[
+        dict[_Text, BrokerTopic | None], msgspec.Meta(max_length=BROKER_TOPICS_MAX)
+    ] = {}
+    """None stands for a deleted topic."""
+    lost_topics: Annotated[tuple[_Text, ...], msgspec.Meta(max_length=BROKER_TOPICS_MAX)] = ()
+    rejection: _Text | None = None
+
+
 class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The result of every successful command."""
 
@@ -300,7 +331,7 @@ class GroupCommandApplied(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 OperatorCommand = ResolveFailing | ResolveDeadLetters | DiscardDeadLetters
 
-ConsumerCommand = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures
+ConsumerCommand = JoinGroup | LeaveGroup | CommitOffsets | ReportFailures | UpdateBrokerState
 
 LeaderCommand = RemoveConsumers | CheckHolds | RecordLoss
 

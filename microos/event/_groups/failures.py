@@ -136,6 +136,13 @@ class GroupFailures:
             if request is not None and new.attempts > request.attempts:
                 del self.interventions[position]
 
+    def forget_in_broker(self, topics: Sequence[str]) -> None:
+        """Forget some topics' failing events, or a skip might hit new ones in their place."""
+        for position, failure in list(self.in_broker.items()):
+            if failure.error.topic in topics:
+                del self.in_broker[position]
+                self.interventions.pop(position, None)
+
     def update_errors(
         self, progress: PartitionProgress, reported: tuple[FailedAttempt, ...]
     ) -> None:

@@ -7,6 +7,7 @@ import msgspec
 
 from microos.discovery._eligibility import Standing
 from microos.event._groups.assignment import ConsumerId
+from microos.event._groups.broker_state import BrokerState
 from microos.event._groups.commands import ConsumerFitness, JoinGroup, PartitionProgress
 from microos.event._groups.offsets import (
     SavedOffsets,
@@ -110,6 +111,7 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     """The position of the newest event when a consumer last left."""
     letters_missing_since: float | None = None
     """The Unix time from which a restore has erased dead letters that only a broker still has."""
+    broker: BrokerState = BrokerState()
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""

@@ -46,6 +46,13 @@ class GroupInfo(msgspec.Struct, frozen=True):
     is_holding: bool = True
     """Whether its unhandled events outlast the retention limits. A week of `idle` ends that."""
     lost: int = 0
-    """How many unhandled events and dead letters the log has removed since the group's creation."""
+    """How many unhandled events and dead letters the log has removed since the group's creation.
+
+    On Kafka, it includes the offsets that had no event, such as those of aborted transactions.
+    """
     lost_at: float = 0.0
     """The Unix time of the latest such loss, or 0 if there has been none."""
+    lost_topics: tuple[str, ...] = ()
+    """The latest of its Kafka topics to be deleted, replaced or truncated. `lost` omits these."""
+    rejection: str = ""
+    """Why its consumers can't read from Kafka until an operator acts, or an empty string."""

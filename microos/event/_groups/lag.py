@@ -15,7 +15,7 @@ from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.chunk import EventFilter
 from microos.event._reader import PageIterator, StoreReads
 from microos.event._record import StoredEvent, decode_record
-from microos.event._store import EventBroker, suppress_gap
+from microos.event._store import EventBroker, GroupLag, suppress_gap
 
 LAG_MAX = 10_000
 """The cap on a group's reported lag, because counting it requires scanning the event log."""
@@ -52,28 +52,28 @@ class LagMeter:
     async def collect(self, timeout: float) -> list[MetricFamily]:
         samples = []
         for name in sorted(self._state_machine.groups):
-            lag, _ = await self.measure(name, with_age=False)
+            lag = (await self.measure(name, with_age=False)).lag
             samples.append(Sample((name,), float(lag)))
         help = f"Events that a consumer group has yet to handle, capped at {LAG_MAX}."
         return [MetricFamily("microos_consumer_lag", "gauge", help, ("group",), samples)]
 
-    async def measure(self, name: str, *, with_age: bool = True) -> tuple[int, float]:
+    async def measure(self, name: str, *, with_age: bool = True) -> GroupLag:
         """Return a group's lag, and the Unix time of its oldest unhandled event or else 0."""
         group = self._state_machine.groups.get(name)
         if group is None:
-            return 0, 0.0
+            return GroupLag()
         lag, oldest = LAG_MAX, 0.0  # Unavailable events can't be counted, and hold the group up.
         with suppress_gap():
             lag, oldest = await self._in_store(name, group)
+        in_broker = GroupLag()
         if self._broker is not None:
-            broker_lag, broker_oldest = await self._broker.lag(name, group, with_age=with_age)
-            lag += broker_lag
-            times = [time for time in (oldest, broker_oldest) if time]  # 0 stands for no event.
-            oldest = min(times, default=0.0)
-        return min(lag, LAG_MAX), oldest
+            in_broker = await self._broker.lag(name, group, with_age=with_age)
+        times = [time for time in (oldest, in_broker.oldest) if time]  # 0 stands for no event.
+        lag = min(lag + in_broker.lag, LAG_MAX)
+        return in_broker._replace(lag=lag, oldest=min(times, default=0.0))
 
     async def _in_store(self, name: str, group: ConsumerGroup) -> tuple[int, float]:
-        """Like `measure`, for the events in the store.
+        """Return the lag and the oldest event's time, for the events in the store.
 
         The lag consists of the events that the commits list as pending, and of the unhandled ones
         that a scan finds after the group's lowest offset.

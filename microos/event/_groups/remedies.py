@@ -2,7 +2,7 @@
 
 The group state machine (`state_machine.py`) knows which events have failed and decides
 between concurrent requests, while the event store supplies the payloads. A dead letter is retried
-in three steps, because no transaction spans that state machine and the event log, let alone Kafka:
+in three steps, because no transaction spans that state machine and the event log:
 
     claim it ─▶ republish it under a deterministic ID ─▶ mark it as retried
 
@@ -272,6 +272,8 @@ class EventFailures:
                 is_holding=group.hold != "ended",
                 lost=group.loss.count,
                 lost_at=group.loss.time,
+                lost_topics=group.broker.lost_topics,
+                rejection=group.broker.rejection if group.consumers else "",
             )
             groups.append(info)
         return groups

@@ -61,6 +61,7 @@ from microos._base import limits
 from microos.event._groups.failures import Intervention
 from microos.event._groups.partition import RUNNING, STARTING, WAITING, OwnedPartition, PendingEvent
 from microos.event._record import (
+    BROKER_POSITIONS,
     FAILED_ATTEMPTS,
     FAILED_GROUP,
     FAILED_ID,
@@ -102,12 +103,12 @@ class DeadLetter(msgspec.Struct, frozen=True):
             FAILED_REASON: self.reason[: limits.EVENT_STRING_LENGTH],
             FAILED_ATTEMPTS: str(self.attempts),
         }
-        return msgspec.structs.replace(
-            record,
-            topic=record.topic + DEAD_LETTER_SUFFIX,
-            id=f"{self.stored.position:x}/{group}",
-            metadata=metadata,
-        )
+        id = f"{self.stored.position:x}/{group}"
+        if self.stored.position >= BROKER_POSITIONS:
+            # A recreated topic reuses positions, and the log would drop this as a duplicate.
+            id += f"/{record.time:x}"
+        topic = record.topic + DEAD_LETTER_SUFFIX
+        return msgspec.structs.replace(record, topic=topic, id=id, metadata=metadata)
 
 
 class DeliveryScheduler:

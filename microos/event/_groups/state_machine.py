@@ -60,6 +60,7 @@ from microos.event._groups.commands import (
     ResolveDeadLetters,
     ResolveFailing,
     UnackedEvent,
+    UpdateBrokerState,
     finished_attempts,
 )
 from microos.event._groups.failures import FailuresSnapshot, GroupFailures, Intervention
@@ -213,6 +214,14 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 if command.has_recovered:
                     self.groups[command.group].letters_missing_since = None
                 events.append(GroupChanged(command.group))
+                return GroupCommandApplied()
+            case UpdateBrokerState():
+                group = self.groups[command.group]
+                group.broker = group.broker.updated(command)
+                if command.lost_topics:
+                    group.loss = msgspec.structs.replace(group.loss, time=command.time)
+                    self.failures[command.group].forget_in_broker(command.lost_topics)
+                    events.append(GroupChanged(command.group))
                 return GroupCommandApplied()
             case DeleteGroup():
                 self._delete(command.group, events)

@@ -9,20 +9,25 @@ from weakref import WeakSet
 import trio
 
 from microos._kernel.kernel import Kernel
+from microos.errors import RejectedError
 from microos.event._groups.group import ConsumerGroup
 from microos.event._groups.log_consumer import LogConsumer
 from microos.event._groups.subscriber import GroupConsumer
-from microos.event._kafka import reader
+from microos.event._kafka import group_offsets, reader
 from microos.event._kafka.cluster import KafkaCluster, Partition
 from microos.event._kafka.consumer import KafkaConsumer
+from microos.event._kafka.group_keeper import our_origin
 from microos.event._kafka.producer import KafkaProducer
-from microos.event._kafka.progress import from_commit
-from microos.event._kafka.records import base_position
+from microos.event._kafka.progress import CommitOrigin, from_commit, without_expired
 from microos.event._log.chunk import EventFilter
 from microos.event._record import StoredEvent, decode_record
+from microos.event._store import GroupLag
 from microos.event._topic import is_broker_topic
 from microos.event._writer import EventWriter
 from microos.settings._kafka_url import LEGAL_TOPIC
+
+ADOPTION_LEASE = 10.0
+"""Seconds for which a cluster without data directories keeps an adopted group until it joins."""
 
 
 class KafkaBroker:
@@ -32,6 +37,7 @@ class KafkaBroker:
 
     def __init__(self, kernel: Kernel) -> None:
         url = kernel.settings.event.backend
+        self._kernel = kernel
         self._cluster = KafkaCluster(url, kernel.settings.cluster)
         self._producer = KafkaProducer(self._cluster, kernel)
         self._subscriptions = WeakSet[reader.KafkaSubscription]()
@@ -76,52 +82,55 @@ class KafkaBroker:
         if at_end:
             partitions = await cluster.run(cluster.partitions, event_filter.patterns)
             ends = await cluster.run(cluster.offsets, partitions, None)
-        subscription = reader.KafkaSubscription(cluster, event_filter, hint, ends)
+        topic_ids = await cluster.run(cluster.topic_ids, [topic for topic, _ in ends])
+        subscription = reader.KafkaSubscription(cluster, event_filter, hint, ends, topic_ids)
         self._subscriptions.add(subscription)
         return subscription
 
-    async def lag(self, name: str, group: ConsumerGroup, *, with_age: bool) -> tuple[int, float]:
-        patterns = [each for each in group.patterns if is_broker_topic(each)]
-        if not patterns:
-            return 0, 0.0
-        return await self._cluster.run(self._lag, name, patterns, group.since, with_age)
+    async def lag(self, name: str, group: ConsumerGroup, *, with_age: bool) -> GroupLag:
+        if not any(map(is_broker_topic, group.patterns)):
+            return GroupLag()
+        try:
+            ours = our_origin(self._kernel)
+            found = await self._cluster.run(self._lag, name, group, ours, with_age)
+        except RejectedError:
+            if not group.broker.rejection:
+                raise
+            return GroupLag()  # The group's status explains it, and we mustn't keep that hidden.
+        # Consumers record the losses themselves, and may still have expired events in memory.
+        return GroupLag(found.lag, found.oldest) if group.consumers else found
 
-    def _lag(
-        self, name: str, patterns: Sequence[str], since: float, with_age: bool
-    ) -> tuple[int, float]:
-        """Compare a group's committed offsets with the ends of its partitions. This blocks.
-
-        Return the number of unhandled events, and the Unix time of the oldest one. The time is 0
-        if there is none, or unless `with_age` is set.
-        """
+    def _lag(self, name: str, group: ConsumerGroup, ours: CommitOrigin, with_age: bool) -> GroupLag:
+        """Compare a group's offsets with what Kafka has of its partitions. This blocks."""
         cluster = self._cluster
-        partitions = cluster.partitions(patterns)
-        committed = cluster.committed(name)
-        oldest_offsets = cluster.oldest_offsets(partitions)
-        end_offsets = cluster.end_offsets(partitions, stable=True)
-        # Where the group has never committed, it will start at the Unix time `since`.
-        uncommitted = [partition for partition in partitions if partition not in committed]
-        initial_offsets = cluster.offsets(uncommitted, since)
+        patterns = [each for each in group.patterns if is_broker_topic(each)]
+        found = group_offsets.read_group(cluster, name, patterns, group.broker, ours)
+        oldest_offsets = cluster.oldest_offsets(found.partitions)
+        end_offsets = cluster.end_offsets(found.partitions, stable=True)
+        uncommitted = [each for each in found.partitions if each not in found.commits]
+        initial_offsets = group_offsets.initial_offsets(
+            cluster, uncommitted, found.topic_ids, group.broker, group.since
+        )
 
         lag = 0
+        expired = 0
         backlogs = {}  # For each partition that lags, the offsets that hold its unhandled events.
-        for partition in partitions:
+        for partition in found.partitions:
             oldest = oldest_offsets[partition]
             end = end_offsets[partition]
-            if partition in committed:
-                commit = committed[partition]
-                first_unhandled = max(oldest, commit.offset)
-                # Some later events may have been handled already, which the commit's metadata says.
-                unhandled_count = _count_unhandled(partition, commit, oldest, end)
-            else:
-                first_unhandled = initial_offsets[partition]
-                unhandled_count = end - first_unhandled
+            commit = found.commits.get(partition)
+            offset = initial_offsets[partition] if commit is None else commit.offset
+            # Some later events may have been handled already, which the commit's metadata says.
+            progress = from_commit(offset, None if commit is None else commit.metadata, base=0)
+            progress, count = without_expired(progress, oldest)
+            expired += count
+            unhandled_count = end - (progress.position + 1) + len(progress.pending)
             if unhandled_count > 0:
                 lag += unhandled_count
-                backlogs[partition] = range(first_unhandled, end)
+                backlogs[partition] = range(max(oldest, offset), end)
 
         oldest_time = self._oldest_time(backlogs) if with_age else 0.0
-        return lag, oldest_time
+        return GroupLag(lag, oldest_time, expired, tuple(found.lost_topics))
 
     def _oldest_time(self, backlogs: dict[Partition, range]) -> float:
         """Return the earliest Unix time among the first events of some offset ranges, or 0."""
@@ -132,20 +141,8 @@ class KafkaBroker:
         return min(times, default=0.0)
 
     async def delete_group(self, name: str) -> None:
-        await self._cluster.run(self._cluster.delete_group, name)
+        await self._cluster.run(group_offsets.delete, self._cluster, name, our_origin(self._kernel))
 
-
-def _count_unhandled(partition: Partition, commit: Any, start: int, end: int) -> int:
-    """Count the events that a commit leaves unhandled, from the offset `start` up to `end`.
-
-    The events before `start` have expired, so they don't count.
-    """
-    # The progress is in event positions, which are offsets plus `base`.
-    base = base_position(*partition)
-    progress = from_commit(commit.offset, commit.metadata, base)
-    first_unread = progress.position - base + 1
-    pending_offsets = [event.position - base for event in progress.pending]
-
-    unread_count = end - max(start, first_unread)
-    pending_count = sum(1 for offset in pending_offsets if offset >= start)
-    return unread_count + pending_count
+    async def adopt_group(self, name: str) -> None:
+        ours = our_origin(self._kernel, ADOPTION_LEASE)
+        await self._cluster.run(group_offsets.adopt, self._cluster, name, ours)

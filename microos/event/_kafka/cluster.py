@@ -23,6 +23,7 @@ from confluent_kafka import (
     KafkaError,
     KafkaException,
     Producer,
+    TopicCollection,
     TopicPartition,
 )
 from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec  # type: ignore[attr-defined]
@@ -37,11 +38,12 @@ from microos.errors import (
     RejectedError,
     SettingsError,
     UnavailableError,
+    UncertainError,
 )
-from microos.event._kafka.records import from_kafka
+from microos.event._kafka.records import RECORD_MAX, from_kafka
 from microos.event._record import StoredEvent
-from microos.event._topic import topic_matches
-from microos.settings._kafka_url import parse_url
+from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
+from microos.settings._kafka_url import LEGAL_TOPIC, parse_url
 
 # The other modules import the client library through this one.
 __all__ = ["Consumer", "KafkaError", "KafkaException", "Producer", "TopicPartition"]
@@ -59,9 +61,6 @@ PING_STEP = 0.5
 
 LEADER_RETRY_DELAY = 0.1
 """Seconds before a request is repeated that found a partition without a leader."""
-
-RECORD_MAX = 4 * limits.EVENT_MAX
-"""The size limit of the topics that we create. JSON and headers make a record exceed its event."""
 
 REPLICAS = 3
 """The replication factor of new topics, unless the URL has one or Kafka has fewer brokers.
@@ -88,6 +87,20 @@ _CONSUMER_DEFAULTS = {
     "topic.metadata.refresh.interval.ms": 10_000,  # By default, new partitions wait five minutes.
 }
 
+_PRODUCER_DEFAULTS = {
+    "partitioner": "murmur2_random",  # The Java client's, so that its keys mix with ours.
+    "linger.ms": 1,
+    "message.timeout.ms": 10_000,
+    "message.max.bytes": RECORD_MAX,
+    "queue.buffering.max.kbytes": 64 * 1024,
+}
+
+PREFIX_MARKER = "microos.prefix"
+"""An empty topic by which other clusters can tell that a prefix is in use."""
+
+_NO_TOPIC_ID = "A" * 22
+"""What brokers before Kafka 2.8 report: 16 zero bytes, in base64."""
+
 _API_VERSIONS_REQUEST = bytes.fromhex("0000000a 0012 0000 00000001 ffff")
 """The size, the API key, the version, a correlation ID and a null client ID."""
 
@@ -99,6 +112,7 @@ _NO_LEADER = (
     KafkaError.LEADER_NOT_AVAILABLE,
     KafkaError.OFFSET_NOT_AVAILABLE,  # A new leader doesn't know its high watermark yet.
 )
+_NOT_LISTED = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 _TOO_LARGE = (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE)
 _REJECTIONS = (
     KafkaError.TOPIC_AUTHORIZATION_FAILED,
@@ -127,6 +141,8 @@ class KafkaCluster:
         self._last_error: KafkaError | None = None
         """The best explanation so far of why no broker responds."""
         self._group_admin: AdminClient | None = None
+        self._has_seen_controller = False
+        self._has_marked_prefix = not self.url.prefix
 
     @cached_property
     def _admin(self) -> AdminClient:
@@ -136,8 +152,11 @@ class KafkaCluster:
                 self._last_error = error
 
         options: dict[str, Any] = {**self.url.options, "error_cb": on_error}
-        options["allow.auto.create.topics"] = False  # `ping` asks for a topic that doesn't exist.
         try:
+            # Some options are only invalid for a producer or for a consumer. We find that out
+            # now, at startup, with clients that have no server to connect to.
+            Producer(self.producer_options() | {"bootstrap.servers": ""})
+            Consumer(self.consumer_options("microos.reader") | {"bootstrap.servers": ""}).close()
             return AdminClient(options)
         except KafkaException as error:
             problem = self.describe(error.args[0])
@@ -180,7 +199,15 @@ class KafkaCluster:
         """Return our exception for an error from a request that had no effect."""
         problem = f"event.backend: {self.describe(error)}"
         if error.code() in _TOO_LARGE:
-            return LimitError(f"{problem}; increase the topic's max.message.bytes in Kafka")
+            return LimitError(
+                f"{problem}; increase the topic's max.message.bytes in Kafka, which limits a whole "
+                "batch, or set the URL's option batch.size below it"
+            )
+        if error.code() == KafkaError.INVALID_SESSION_TIMEOUT:
+            return RejectedError(
+                f"{problem}; set the URL's option session.timeout.ms between the brokers' "
+                "group.min.session.timeout.ms and group.max.session.timeout.ms"
+            )
         if error.code() in _REJECTIONS:
             return RejectedError(f"{problem}; check Kafka's ACLs and configuration")
         return UnavailableError(
@@ -258,20 +285,44 @@ class KafkaCluster:
         """Create a topic unless it exists, in which case we need no permission to create it."""
         name = self.url.prefix + topic
         metadata = self._admin.list_topics(timeout=TIMEOUT)
+        self._mark_prefix(metadata)
         if name in metadata.topics:
             return
+        if other := self._other_prefix(topic, _marked_prefixes(metadata)):
+            raise RejectedError(
+                f"event.backend: cannot create {name!r}, because another cluster uses the prefix "
+                f"{other!r}; rename the topic, or set the URL's option prefix so that neither "
+                "begins with the other"
+            )
 
         error = self._request_replicated_topic(name, metadata)
         # Another node may have created the topic in the meantime, which is just as good.
         if error is not None and error.code() != KafkaError.TOPIC_ALREADY_EXISTS:
             raise KafkaException(KafkaError(error.code(), f"cannot create {name!r}: {error.str()}"))
 
+    def _mark_prefix(self, metadata: ClusterMetadata) -> None:
+        """Keep the wildcards of a cluster with a shorter prefix away from our topics.
+
+        We try only once, because an account that may not create topics must work all the same.
+        """
+        name = self.url.prefix + PREFIX_MARKER
+        if not self._has_marked_prefix and metadata.controller_id in metadata.brokers:
+            self._has_marked_prefix = True
+            if name not in metadata.topics:
+                self._request_topic(name, min(REPLICAS, len(metadata.brokers)), partitions=1)
+
+    def _other_prefix(self, topic: str, prefixes: Sequence[str]) -> str:
+        """Return the longest prefix of a topic's full name that extends ours, if there is one."""
+        ours = self.url.prefix
+        longer = [each for each in prefixes if len(each) > len(ours)]
+        return max(filter((ours + topic).startswith, longer), key=len, default="")
+
     def _request_replicated_topic(self, name: str, metadata: ClusterMetadata) -> KafkaError | None:
         """Like `_request_topic`, but settle for one replica per broker if Kafka has too few."""
         # First ask for all replicas, even if the metadata lists too few brokers. It omits those
         # that are down, so going by it during an outage would leave the topic with too few.
         replicas = self.url.replicas or REPLICAS
-        error = self._request_topic(name, replicas)
+        error = self._request_topic(name, replicas, self.url.partitions)
         if error is None or error.code() != KafkaError.INVALID_REPLICATION_FACTOR:
             return error
 
@@ -284,15 +335,16 @@ class KafkaCluster:
                 f"event.backend: cannot create {name!r} with {replicas} replicas on "
                 f"{brokers} broker(s); add brokers, or lower the URL's option replicas"
             )
-        return self._request_topic(name, replicas=brokers)
+        return self._request_topic(name, brokers, self.url.partitions)
 
-    def _request_topic(self, name: str, replicas: int) -> KafkaError | None:
+    def _request_topic(self, name: str, replicas: int, partitions: int) -> KafkaError | None:
         """Ask Kafka to create a topic, and return its error, if any."""
-        config = {"max.message.bytes": str(RECORD_MAX)}
+        # The brokers' default may be to compact, which deletes all but the last event of each key.
+        config = {"max.message.bytes": str(RECORD_MAX), "cleanup.policy": "delete"}
         if replicas >= REPLICAS:
             # By default, a leader whose followers have fallen behind acknowledges events alone.
             config["min.insync.replicas"] = str((replicas + 1) // 2)
-        new = NewTopic(name, self.url.partitions, replicas, config=config)
+        new = NewTopic(name, partitions, replicas, config=config)
         try:
             self._admin.create_topics([new], request_timeout=TIMEOUT)[name].result()
         except KafkaException as exception:
@@ -303,13 +355,55 @@ class KafkaCluster:
     def partitions(self, patterns: Sequence[str]) -> list[Partition]:
         """Return the partitions of the existing topics that match any pattern."""
         prefix = self.url.prefix
-        partitions: list[Partition] = []
-        for name, metadata in self._admin.list_topics(timeout=TIMEOUT).topics.items():
-            topic = name.removeprefix(prefix)
-            is_ours = name.startswith(prefix) and not name.startswith("_")  # Kafka's own topics.
-            if is_ours and any(topic_matches(pattern, topic) for pattern in patterns):
-                partitions += ((topic, number) for number in metadata.partitions)
-        return sorted(partitions)
+        numbers: dict[str, Iterable[int]] = {}
+
+        if wildcards := [each for each in patterns if "*" in each]:
+            listing = self._admin.list_topics(timeout=TIMEOUT)
+            prefixes = _marked_prefixes(listing)
+            for name, metadata in listing.topics.items():
+                topic = name.removeprefix(prefix)
+                if not name.startswith(prefix) or topic.startswith("_"):  # Kafka's own topics.
+                    continue
+                # Another cluster's topic only matches a pattern that spells out its prefix.
+                other = self._other_prefix(topic, prefixes)
+                if any(
+                    topic_matches(p, topic) and (prefix + p).startswith(other) for p in wildcards
+                ):
+                    numbers[topic] = metadata.partitions
+
+        # The listing omits the topics that we have no right to, which must not look empty.
+        for topic in patterns:
+            if topic not in numbers and _is_legal_name(prefix + topic):
+                metadata = self._admin.list_topics(prefix + topic, TIMEOUT).topics[prefix + topic]
+                error = metadata.error
+                if error is not None and error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+                    problem = f"cannot look up {prefix + topic!r}: {error.str()}"
+                    raise KafkaException(KafkaError(error.code(), problem))
+                numbers[topic] = metadata.partitions
+        return sorted((topic, number) for topic in numbers for number in numbers[topic])
+
+    def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
+        """Return the IDs of the topics that we can see, or empty strings if Kafka has no IDs."""
+        names = {self.url.prefix + topic: topic for topic in topics}
+        if not names:
+            return {}
+        if not self._has_seen_controller:
+            # librdkafka sends this request to the controller, and not every server names one.
+            metadata = self._admin.list_topics(next(iter(names)), TIMEOUT)
+            if metadata.controller_id not in metadata.brokers:
+                return dict.fromkeys(names.values(), "")
+            self._has_seen_controller = True
+
+        ids = {}
+        futures = self._admin.describe_topics(TopicCollection([*names]), request_timeout=TIMEOUT)
+        for name, future in futures.items():
+            try:
+                topic_id = str(future.result().topic_id)
+                ids[names[name]] = "" if topic_id == _NO_TOPIC_ID else topic_id
+            except KafkaException as error:
+                if error.args[0].code() not in _NOT_LISTED:
+                    raise
+        return ids
 
     def topic_partition(
         self, partition: Partition, offset: int = OFFSET_INVALID, metadata: str = ""
@@ -352,7 +446,7 @@ class KafkaCluster:
         spec: Any
         if since is None:
             spec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-        elif since == 0:
+        elif since < 0.001:  # Kafka has special meanings for negative timestamps.
             spec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
         else:
             spec = OffsetSpec.for_timestamp(int(min(since * 1000, 1 << 62)))
@@ -360,7 +454,11 @@ class KafkaCluster:
         if not requests:
             return {}
         # Read the ends first, so that a record that arrives in between isn't skipped.
-        ends = self.offsets(map(self.partition_of, requests), None) if since else {}
+        ends = (
+            self.offsets(map(self.partition_of, requests), None)
+            if since is not None and since >= 0.001
+            else {}
+        )
         level = IsolationLevel.READ_COMMITTED if stable else IsolationLevel.READ_UNCOMMITTED
         offsets = self._list_offsets(requests, level)
         # Kafka responds with a negative offset if a partition has no record from that time on.
@@ -394,6 +492,33 @@ class KafkaCluster:
             found = futures[request.group_id].result().topic_partitions
         return {self.partition_of(each): each for each in found if each.offset >= 0}
 
+    def replace_commits(self, group: str, commits: list[TopicPartition]) -> None:
+        """Commit offsets for a group without joining it."""
+        request = ConsumerGroupTopicPartitions(self.url.prefix + group, commits)
+        try:
+            with self._asking_coordinator() as admin:
+                futures = admin.alter_consumer_group_offsets([request], request_timeout=TIMEOUT)
+                errors = [
+                    each.error for each in futures[request.group_id].result().topic_partitions
+                ]
+        except KafkaException as exception:
+            errors = [exception.args[0]]
+        error = next(filter(None, errors), None)
+        if error is None:
+            return
+        if error.code() == KafkaError.UNKNOWN_MEMBER_ID:
+            raise ConflictError(
+                f"consumer group {group!r} has running consumers in Kafka; stop them first",
+                reason="exists",
+            )
+        if error.code() in _REJECTIONS and all(errors):
+            raise KafkaException(error)
+        raise UncertainError(
+            f"event.backend: {self.describe(error)}; the offsets of consumer group {group!r} may "
+            "have been changed; try again",
+            reason="connection_lost",
+        )
+
     def delete_group(self, group: str) -> None:
         """Delete a group's offsets, if it has any."""
         name = self.url.prefix + group
@@ -410,7 +535,10 @@ class KafkaCluster:
             if error.args[0].code() != KafkaError.GROUP_ID_NOT_FOUND:
                 raise
 
-    # Consumers.
+    # Clients.
+
+    def producer_options(self) -> dict[str, Any]:
+        return {**_PRODUCER_DEFAULTS, **self.url.options, "enable.idempotence": True}
 
     def consumer_options(self, group: str) -> dict[str, Any]:
         """Return the options for a consumer that commits explicitly, if at all."""
@@ -438,6 +566,15 @@ class KafkaCluster:
             yield consumer
         finally:
             consumer.close()
+
+
+def _marked_prefixes(metadata: ClusterMetadata) -> list[str]:
+    markers = [name for name in metadata.topics if name.endswith(PREFIX_MARKER)]
+    return [name.removesuffix(PREFIX_MARKER) for name in markers]
+
+
+def _is_legal_name(name: str) -> bool:
+    return bool(LEGAL_TOPIC.fullmatch(name.removesuffix(DEAD_LETTER_SUFFIX)))
 
 
 def _login_advice(error: KafkaError) -> str:

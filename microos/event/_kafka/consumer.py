@@ -24,13 +24,8 @@ for as long as the cluster passes over its log consumer.
 
 from __future__ import annotations
 
-import threading
-import time
-from collections import defaultdict
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -39,9 +34,9 @@ from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.types import SessionId
 from microos._kernel.consensus.sessions.session import NodeSession
-from microos.errors import MicroosError, RejectedError, UnavailableError
+from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError
+from microos.event._groups.broker_state import BrokerState
 from microos.event._groups.commands import (
-    CRASHES_MAX,
     BrokerFailure,
     FailedAttempt,
     NewDeadLetter,
@@ -62,22 +57,27 @@ from microos.event._groups.subscriber import (
 )
 from microos.event._kafka.backpressure import Backpressure
 from microos.event._kafka.cluster import (
-    Consumer,
     KafkaCluster,
-    KafkaError,
-    KafkaException,
     Partition,
     TopicPartition,
 )
 from microos.event._kafka.dead_letters import recover_dead_letters
+from microos.event._kafka.group_keeper import GroupKeeper, our_origin
+from microos.event._kafka.group_offsets import is_same
+from microos.event._kafka.poller import (
+    KafkaPoller,
+    MembershipLostError,
+    PartitionAssignment,
+    PollerActions,
+    RecordBatch,
+)
 from microos.event._kafka.progress import (
+    CommitOrigin,
     KafkaConsumerCore,
-    from_commit,
     to_commit,
-    without_expired,
 )
 from microos.event._kafka.reader import DISCOVERY_INTERVAL
-from microos.event._kafka.records import base_position, from_kafka
+from microos.event._kafka.records import base_position
 from microos.event._record import StoredEvent, decode_record
 from microos.event._topic import is_broker_topic
 from microos.event._writer import EventWriter
@@ -87,38 +87,14 @@ COMMIT_DELAY_PER_EVENT = 1e-4
 
 RECOVERY_RETRY_DELAY = 10.0
 
+SAVE_INTERVAL = 60.0
+"""Seconds between the copies of a group's offsets that the cluster keeps."""
+
+FINAL_SAVE_TIMEOUT = 2.0
+"""Seconds by which that copy may delay a consumer that has left its group."""
+
 RENEWALS = 4
 """The minimum number of commits per session timeout."""
-
-POLL_INTERVAL_MARGIN = 300.0
-"""Seconds by which `max.poll.interval.ms` exceeds the handler's timeout."""
-
-_Batch = dict[Partition, tuple[list[StoredEvent], int]]
-"""For each partition, its new events and the position up to which it has been read."""
-
-
-class _Assignment(NamedTuple):
-    """A partition that this consumer is taking over."""
-
-    progress: PartitionProgress
-    last_position: int
-    """The position of the partition's newest event."""
-
-
-class _PollerActions(msgspec.Struct):
-    """What the polling thread must do next."""
-
-    commits: list[TopicPartition]
-    topics: list[str]
-    paused: set[Partition]
-    may_poll: bool
-    poll_timeout: float
-    has_partitions: bool
-    must_leave: bool
-
-
-class _MembershipLostError(Exception):
-    """The consumer can no longer be sure that it owns its partitions."""
 
 
 class KafkaConsumer(GroupConsumer):
@@ -135,6 +111,7 @@ class KafkaConsumer(GroupConsumer):
         """The log consumer's session in the current membership. A restore ends it."""
         self.fitness = log_consumer.fitness
         self._patterns = [each for each in self.declared.patterns if is_broker_topic(each)]
+        self.keeper = GroupKeeper(self._context, cluster, self.declared.group, self._patterns)
         self._errors: dict[int, FailedAttempt] = {}
         """The errors that await the next commit, by position."""
         self._unreported: dict[int, BrokerFailure | None] = {}
@@ -169,7 +146,12 @@ class KafkaConsumer(GroupConsumer):
             for topic in self._patterns:
                 if "*" not in topic:
                     await self.cluster.run(self.cluster.create, topic)
-        except UnavailableError:
+            await self.keeper.save(await self.keeper.read(), with_offsets=False)
+        except (ConflictError, RejectedError) as error:
+            self.has_joined.set()
+            await self.keeper.report_rejection(str(error))
+            raise
+        except MicroosError:
             # The log consumer has fixed the group's start, so the node can get ready without Kafka.
             self.has_joined.set()
             raise
@@ -216,8 +198,12 @@ class KafkaConsumer(GroupConsumer):
 
         # If the lease ended first, the thread is still closing its consumer.
         await poller.has_exited.wait()
+        if isinstance(poller.error, RejectedError):
+            await self.keeper.report_rejection(str(poller.error))
         if poller.error is not None:
             raise poller.error
+        with suppress(MicroosError), self._clock.timeout(FINAL_SAVE_TIMEOUT):
+            await self.keeper.save(await self.keeper.read(), with_offsets=True)
 
     async def _poll_and_dispatch(
         self,
@@ -226,7 +212,7 @@ class KafkaConsumer(GroupConsumer):
         has_stopped: trio.Event,
         *,
         since: float,
-    ) -> _Poller:
+    ) -> KafkaPoller:
         """Run the handlers until the lease ends, and return the poller, which may outlive them."""
         async with trio.open_nursery() as nursery:
             session.on_lost(nursery.cancel_scope.cancel)
@@ -234,12 +220,12 @@ class KafkaConsumer(GroupConsumer):
             membership = _Membership(
                 self, core, session, dispatcher, has_stopped=has_stopped, since=since
             )
-            nursery.start_soon(self._discover, membership)
+            nursery.start_soon(self._watch_group, membership, session)
             nursery.start_soon(self._send_failure_updates)
             nursery.start_soon(self._recover_dead_letters)
             nursery.start_soon(self._wake, core, session, dispatcher)
 
-            poller = _Poller(self.cluster, membership, self.subscriber.value_type)
+            poller = KafkaPoller(self.cluster, membership, self.subscriber.value_type)
             poller.start(self.declared.group, self.subscriber.timeout)
             await poller.has_exited.wait()
             session.end("revoked")  # This cancels the nursery, and with it the handlers.
@@ -260,16 +246,37 @@ class KafkaConsumer(GroupConsumer):
             dispatcher.dispatch(self.interventions if has_changed else None)
             await self._wait_for_next_round(min(core.deadline, session.deadline))
 
-    async def _discover(self, membership: _Membership) -> None:
-        """Keep the subscription up to date. Kafka's own patterns can't exclude dead letters."""
-        membership.topics = sorted(self._patterns)
-        if not any("*" in pattern for pattern in self._patterns):
-            return
-        membership.topics = []
+    async def _watch_group(self, membership: _Membership, session: NodeSession) -> None:
+        """Follow the group's topics and its owner. Kafka's patterns can't exclude dead letters."""
+        has_wildcards = any("*" in pattern for pattern in self._patterns)
+        membership.topics = [] if has_wildcards else sorted(self._patterns)
+        save_at = self._clock.now() + SAVE_INTERVAL
         while True:
-            with suppress(MicroosError):
-                partitions = await self.cluster.run(self.cluster.partitions, self._patterns)
-                membership.topics = sorted({topic for topic, _ in partitions})
+            try:
+                found = await self.keeper.read()
+                is_due = self._clock.now() >= save_at
+                await self.keeper.save(found, with_offsets=is_due)
+                if has_wildcards:
+                    membership.topics = sorted({topic for topic, _ in found.partitions})
+                # librdkafka goes on at the old offsets in a recreated topic, so we rejoin.
+                assigned = membership.topic_ids.items()
+                if any(
+                    topic in found.topic_ids and not is_same(old, found.topic_ids[topic])
+                    for topic, old in assigned
+                ):
+                    self._transition("leave")
+                if is_due:
+                    save_at = self._clock.now() + SAVE_INTERVAL
+                # An assignment ends a rejection. But there may be nothing to assign, or the rejected
+                # consumer may have been another one, which has gone since.
+                if not found.partitions or (is_due and assigned):
+                    await self.keeper.report_rejection("")
+            except ConflictError:
+                session.end("revoked")  # Another cluster has joined at the same moment as we did.
+            except RejectedError as error:
+                await self.keeper.report_rejection(str(error))
+            except MicroosError:
+                pass
             await self._clock.sleep(DISCOVERY_INTERVAL)
 
     # Failures.
@@ -377,6 +384,8 @@ class _Membership:
         """The Unix time at which the group starts in a partition without a committed offset."""
         self.topics: list[str] = []
         """The topics that the polling thread should subscribe to."""
+        self.topic_ids: dict[str, str] = {}
+        """The IDs that the assigned topics had when they were assigned."""
         self._partitions: list[Partition] = []
         """The assigned partitions. The core knows each one by its index."""
         self._numbers: dict[Partition, int] = {}
@@ -387,8 +396,26 @@ class _Membership:
         self._commit_requested_at = self._clock.now()
         """When the last commit was requested. It has succeeded by the next call to `exchange`."""
 
-    async def assign(self, assigned: dict[Partition, _Assignment]) -> None:
+    async def broker_state(self) -> BrokerState:
+        group = self._consumer._group()
+        if group is None:
+            raise MembershipLostError
+        return group.broker
+
+    async def origin(self) -> CommitOrigin:
+        return self._origin()
+
+    def _origin(self) -> CommitOrigin:
+        # When we stop, we give up the lease, because our cluster may return under another ID.
+        lease = 0.0 if self._consumer._stopping.is_reached else self._session.ttl
+        return our_origin(self._consumer._kernel, lease)
+
+    async def assign(
+        self, assigned: dict[Partition, PartitionAssignment], topic_ids: dict[str, str]
+    ) -> None:
         """Take over partitions."""
+        await self._consumer.keeper.report_rejection("")
+        self.topic_ids = topic_ids
         self._partitions = list(assigned)
         self._backpressure.paused.clear()
         self._commit_requested_at = self._clock.now()
@@ -401,14 +428,14 @@ class _Membership:
                 unix_time=self._clock.wall(),
             )
 
-    async def exchange(self, batch: _Batch, is_revoked: bool) -> _PollerActions:
+    async def exchange(self, batch: RecordBatch, is_revoked: bool) -> PollerActions:
         """Accept new events and return the next actions, once the previous ones are done.
 
         Args:
             is_revoked: Whether Kafka is taking the partitions away in a rebalance.
 
         Raises:
-            _MembershipLostError: If the lease has ended.
+            MembershipLostError: If the lease has ended.
         """
         core = self._core
         now = self._clock.now()
@@ -435,7 +462,7 @@ class _Membership:
 
         # Leaving and a write-ahead need another exchange, which a poll would delay.
         is_in_a_hurry = must_leave or core.has_write_ahead
-        return _PollerActions(
+        return PollerActions(
             commits=commits,
             topics=topics,
             paused={self._partitions[number] for number in self._backpressure.paused},
@@ -445,7 +472,7 @@ class _Membership:
             must_leave=must_leave,
         )
 
-    def _push(self, batch: _Batch) -> None:
+    def _push(self, batch: RecordBatch) -> None:
         """Hand the new events of the assigned partitions to the core."""
         for partition, (events, until) in batch.items():
             if partition in self._numbers:
@@ -467,7 +494,7 @@ class _Membership:
         """Return the offsets for the polling thread to commit, and note when we asked for that."""
         commits = self._due_commits(now)
         if self._session.lost:  # Cancelled handlers leave the core in an undefined state.
-            raise _MembershipLostError
+            raise MembershipLostError
         if commits:
             self._commit_requested_at = now
         return commits
@@ -478,7 +505,7 @@ class _Membership:
         confirmed_at = self._commit_requested_at if self._core.partitions else now
         self._session.renew(confirmed_at + self._session.ttl)
         if self._session.lost:
-            raise _MembershipLostError
+            raise MembershipLostError
 
     async def _wait_for_handlers(self, deadline: float, *, awaits_commit: bool) -> None:
         """Wait until a commit is urgent or, without `awaits_commit`, until there is room."""
@@ -501,10 +528,12 @@ class _Membership:
         backlog = sum(core.backlogs().values())
         self._commit_at = now + COMMIT_INTERVAL + backlog * COMMIT_DELAY_PER_EVENT
         commits = []
+        ours = self._origin()
         for progress in self._dispatcher.prepare_commit():
             partition = self._partitions[progress.partition]
             base = base_position(*partition)
-            offset, metadata = to_commit(progress, base)
+            origin = msgspec.structs.replace(ours, topic_id=self.topic_ids[partition[0]])
+            offset, metadata = to_commit(progress, base, origin)
             commits.append(self._consumer.cluster.topic_partition(partition, offset, metadata))
             self._consumer.queue_failure_updates(progress, base)
         return commits
@@ -516,8 +545,23 @@ class _Membership:
         # Like any lease, the partitions are left to expire if threads outlast the grace period.
         return self._session.ttl if self._consumer._leases.overdue.is_reached else 0.0
 
-    async def report(self, problem: str) -> None:
-        self._consumer.log_failure("", problem)
+    async def report(self, problem: MicroosError) -> None:
+        self._consumer.log_failure("", str(problem))
+        if isinstance(problem, RejectedError):
+            await self._consumer.keeper.report_rejection(str(problem))
+
+    async def report_truncated(self, partition: Partition, offset: int) -> None:
+        """Record that Kafka has lost the end of a partition, which goes on at `offset`."""
+        topic, number = partition
+        try:
+            await self._consumer.keeper.report_truncated(topic)
+        except MicroosError:
+            raise MembershipLostError from None
+        self._consumer.log_failure(
+            "",
+            f"event.backend: Kafka has lost events of {topic!r} that may not have been handled; "
+            f"partition {number} restarts at offset {offset}",
+        )
 
     async def report_expired(self, partition: Partition, count: int, first: int) -> None:
         """Record the loss of a number of events, after which a partition goes on at `first`."""
@@ -526,282 +570,10 @@ class _Membership:
         loss = RecordLoss(group, (last, last), min(count, (1 << 32) - 1), self._clock.wall())
         if not await self._consumer._execute(loss):
             # We haven't committed an offset beyond the loss, so the next owner finds it again.
-            raise _MembershipLostError
+            raise MembershipLostError
         advice = f"add consumers or increase the retention of {partition[0]!r} in Kafka"
         self._consumer._context.report_expired(group, count, advice)
 
     def _is_full(self) -> bool:
         """Return whether polling must wait. This also updates which partitions to pause."""
         return self._backpressure.must_wait(self._clock.now())
-
-
-class _Poller:
-    """The thread that owns a librdkafka consumer, which must not be used concurrently."""
-
-    def __init__(self, cluster: KafkaCluster, membership: _Membership, value_type: Any) -> None:
-        self._cluster = cluster
-        self._membership = membership
-        self._value_type = value_type
-        self._token = trio.lowlevel.current_trio_token()
-        self._paused: set[Partition] = set()
-        self._rebalances = 0
-        """The number of assignments and revocations so far."""
-        self._next_offsets: dict[Partition, int] = {}
-        """The offset that should come next in each assigned partition."""
-        self._is_closing = False
-        """Makes the rebalancing callbacks do nothing when `Consumer.close` runs them."""
-        self._problem = ""
-        self.has_exited = trio.Event()
-        self.error: MicroosError | None = UnavailableError("the consumer lost its partitions")
-        """Why the thread has exited, or None if the consumer left its group in an orderly way."""
-
-    def start(self, group: str, handler_timeout: float) -> None:
-        # librdkafka accepts at most one day.
-        interval = int(min(handler_timeout + POLL_INTERVAL_MARGIN, 86_400) * 1000)
-        options = {"max.poll.interval.ms": interval, **self._cluster.consumer_options(group)}
-        name = f"microos-kafka-{group}"
-        threading.Thread(target=self._run, name=name, args=(options,), daemon=True).start()
-
-    def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
-        try:
-            return trio.from_thread.run(method, *arguments, trio_token=self._token)
-        except (trio.RunFinishedError, trio.Cancelled):
-            raise _MembershipLostError from None
-
-    def _run(self, options: dict[str, Any]) -> None:
-        """Poll until the membership ends, and then leave the group. This is the whole thread."""
-        consumer = None
-        try:
-            consumer = Consumer(options)
-            self._poll(consumer)
-        except KafkaException as error:
-            self.error = self._cluster.translate(error.args[0])
-        except _MembershipLostError:
-            pass  # `error` starts out saying that the consumer lost its partitions.
-        else:
-            self.error = None
-        finally:
-            self._leave_group(consumer)
-            with suppress(trio.RunFinishedError):
-                self._token.run_sync_soon(self.has_exited.set)
-
-    def _leave_group(self, consumer: Consumer | None) -> None:
-        """Stop the handlers, and only then close the consumer, which hands its partitions on."""
-        self._is_closing = True
-        with suppress(_MembershipLostError):  # If the node has stopped, there is nobody to ask.
-            # If a handler's thread won't stop, keep the partitions until the lease has expired.
-            lease_wait = self._call(self._membership.end)
-            time.sleep(lease_wait)
-        if consumer is not None:
-            with suppress(KafkaException):
-                consumer.close()
-
-    def _poll(self, consumer: Consumer) -> None:
-        topics: list[str] = []
-        batch: _Batch = {}
-        while True:
-            actions = self._exchange(consumer, batch, is_revoked=False)
-            if actions.must_leave and not actions.has_partitions:
-                return
-            if actions.topics != topics and actions.topics and not actions.must_leave:
-                topics = actions.topics
-                consumer.subscribe(
-                    [self._cluster.url.prefix + topic for topic in topics],
-                    on_assign=self._on_assign,
-                    on_revoke=self._on_revoke,
-                    on_lost=self._on_lost,
-                )
-            may_poll = actions.may_poll or actions.must_leave
-            batch = self._receive(consumer, actions.poll_timeout) if may_poll else {}
-
-    def _receive(self, consumer: Consumer, timeout: float) -> _Batch:
-        first = consumer.poll(timeout)
-        if first is None:
-            return {}
-        # Unlike `cluster.poll`, this must notice a rebalance between the two calls.
-        rebalances = self._rebalances
-        messages = [first, *consumer.consume(limits.EVENTS_PENDING, 0)]
-        if rebalances != self._rebalances:
-            if self._next_offsets:
-                # It is impossible to tell which assignment each record belongs to.
-                raise _MembershipLostError
-            return {}  # The next owner rereads the records.
-        return self._make_batch(consumer, messages)
-
-    def _make_batch(self, consumer: Consumer, messages: list[Any]) -> _Batch:
-        """Sort records into a batch, and check that each partition's offsets are consecutive."""
-        cluster = self._cluster
-        events: defaultdict[Partition, list[StoredEvent]] = defaultdict(list)
-        for message in messages:
-            error = message.error()
-            # The end of a partition arrives as an error, along with the offset that comes next.
-            is_at_end = error is not None and error.code() == KafkaError._PARTITION_EOF
-            if error is not None and not is_at_end:
-                self._handle_error(error)
-                continue
-
-            topic = cluster.topic_of(message)
-            partition = topic, message.partition()
-            offset = message.offset()
-            if partition in self._next_offsets and offset != self._next_offsets[partition]:
-                self._handle_offset_jump(consumer, partition, offset)
-
-            if is_at_end:
-                # The end of a partition may follow offsets without events, such as commit markers,
-                # so it counts as progress too, and puts the partition in the batch.
-                events.setdefault(partition, [])
-                self._next_offsets[partition] = offset
-            else:
-                events[partition].append(from_kafka(message, topic, cluster.name, self._value_type))
-                self._next_offsets[partition] = offset + 1
-
-        batch: _Batch = {}
-        for partition, partition_events in events.items():
-            read_until = base_position(*partition) + self._next_offsets[partition] - 1
-            batch[partition] = (partition_events, read_until)
-        return batch
-
-    def _handle_error(self, error: KafkaError) -> None:
-        if error.fatal():
-            raise KafkaException(error)
-        problem = self._cluster.describe(error)
-        if problem != self._problem:
-            self._problem = problem
-            self._call(self._membership.report, f"event.backend: {problem}")
-
-    def _handle_offset_jump(self, consumer: Consumer, partition: Partition, offset: int) -> None:
-        """Handle an unexpected offset. Compaction and transactions leave harmless gaps."""
-        name = self._cluster.topic_partition(partition)
-        expected = self._next_offsets[partition]
-        if offset < expected:
-            # Kafka has lost events and reuses their offsets, which we would skip. Earlier events
-            # may still be pending, so the committed offset must not advance.
-            (committed,) = consumer.committed([name], TIMEOUT)
-            offset = min(offset, committed.offset) if committed.offset >= 0 else offset
-            self._commit(consumer, [self._cluster.topic_partition(partition, offset)])
-            raise _MembershipLostError
-        first, _ = consumer.get_watermark_offsets(name, cached=True)
-        if first > expected:
-            first = min(first, offset)
-            self._call(self._membership.report_expired, partition, first - expected, first)
-
-    def _exchange(self, consumer: Consumer, batch: _Batch, *, is_revoked: bool) -> _PollerActions:
-        actions: _PollerActions = self._call(self._membership.exchange, batch, is_revoked)
-        self._commit(consumer, actions.commits)
-        self._pause(consumer, actions.paused)
-        return actions
-
-    def _commit(self, consumer: Consumer, offsets: list[TopicPartition]) -> None:
-        """Commit offsets. A failure ends the membership, because Kafka may have moved on."""
-        if not offsets:
-            return
-        for each in consumer.commit(offsets=offsets, asynchronous=False):
-            if each.error is not None:
-                raise KafkaException(each.error)
-
-    def _pause(self, consumer: Consumer, paused: set[Partition]) -> None:
-        if paused != self._paused:
-            consumer.pause([self._cluster.topic_partition(each) for each in paused - self._paused])
-            consumer.resume([self._cluster.topic_partition(each) for each in self._paused - paused])
-            self._paused = paused
-
-    # Rebalancing. librdkafka calls these methods while it is being polled.
-
-    def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        """Resume each new partition from its committed progress, and hand it to the core."""
-        self._rebalances += 1
-        if self._is_closing or not partitions:
-            return
-
-        cluster = self._cluster
-        assigned = self._plan_resumption(self._read_commits(consumer, partitions))
-        claims = []
-        for partition, assignment in assigned.items():
-            offset, metadata = to_commit(assignment.progress, base_position(*partition))
-            claims.append(cluster.topic_partition(partition, offset, metadata))
-
-        # Commit before any handler starts. Otherwise, the partitions would still appear released
-        # after an immediate crash, and their next owner wouldn't know that there had been one.
-        self._commit(consumer, claims)
-        consumer.assign(
-            [TopicPartition(each.topic, each.partition, each.offset) for each in claims]
-        )
-        self._next_offsets = {cluster.partition_of(each): each.offset for each in claims}
-        self._call(self._membership.assign, assigned)
-
-    def _plan_resumption(
-        self, commits: dict[Partition, TopicPartition]
-    ) -> dict[Partition, _Assignment]:
-        """Work out where to resume each partition, given what Kafka still has of it."""
-        cluster = self._cluster
-        oldest = cluster.oldest_offsets(commits)
-        ends = cluster.end_offsets(commits)
-        # A negative offset means that the group has never committed in that partition, which then
-        # starts at the group's start time.
-        uncommitted = [partition for partition, commit in commits.items() if commit.offset < 0]
-        initial_offsets = cluster.offsets(uncommitted, self._membership.since)
-
-        assigned = {}
-        for partition, commit in commits.items():
-            base = base_position(*partition)
-            end = ends[partition]
-            if partition in initial_offsets:
-                progress = from_commit(initial_offsets[partition], commit.metadata, base)
-            else:
-                committed = from_commit(commit.offset, commit.metadata, base)
-                progress = self._fit_to_log(partition, committed, oldest[partition], end)
-            assigned[partition] = _Assignment(_taken_over(progress), last_position=base + end - 1)
-        return assigned
-
-    def _read_commits(
-        self, consumer: Consumer, partitions: list[TopicPartition]
-    ) -> dict[Partition, TopicPartition]:
-        commits = consumer.committed(partitions, TIMEOUT)
-        for commit in commits:
-            if commit.error:
-                raise KafkaException(commit.error)
-        return {self._cluster.partition_of(commit): commit for commit in commits}
-
-    def _fit_to_log(
-        self, partition: Partition, progress: PartitionProgress, first: int, end: int
-    ) -> PartitionProgress:
-        """Adjust committed progress to the offsets that Kafka still has, and report any loss."""
-        base = base_position(*partition)
-        if progress.position >= base + end:
-            topic, number = partition
-            self._call(
-                self._membership.report,
-                f"event.backend: Kafka has lost events of {topic!r} that may "
-                f"not have been handled; partition {number} restarts at offset {first}",
-            )
-            return from_commit(first, None, base)
-        progress, expired = without_expired(progress, base + first)
-        if expired:
-            self._call(self._membership.report_expired, partition, expired, first)
-        return progress
-
-    def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        """Block the rebalance until the handlers have exited and their progress is committed."""
-        self._rebalances += 1
-        self._next_offsets = {}
-        try:
-            while not self._is_closing:
-                actions = self._exchange(consumer, {}, is_revoked=True)
-                if not actions.has_partitions:
-                    break
-        except (KafkaException, _MembershipLostError):
-            self._call(self._membership.end)  # The partitions are released as soon as we return.
-            raise
-        self._pause(consumer, set())  # librdkafka would remember it for the next assignment.
-
-    def _on_lost(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-        if not self._is_closing:
-            raise _MembershipLostError
-
-
-def _taken_over(progress: PartitionProgress) -> PartitionProgress:
-    """Return the progress with which a new owner continues from the previous owner's commit."""
-    crashes = progress.crashes
-    if not progress.releases:
-        crashes += 1  # An owner that didn't release the partition has crashed.
-    return msgspec.structs.replace(progress, crashes=min(CRASHES_MAX, crashes), releases=False)

@@ -7,6 +7,11 @@
 A record that has entered the queue can't be withdrawn, so any failure from then on is uncertain
 unless the broker rejected it. During an outage, `publish` therefore fails before queueing.
 
+Even a rejection may be uncertain. If a response is lost, librdkafka resends the record, and only
+reports the last attempt. The broker checks permissions and sizes before it looks for duplicates, so
+it can reject a record that it has stored. We only believe a rejection that came promptly, and while
+no connection was lost.
+
 Records go straight from the caller's event loop or thread into the queue. The node's thread only
 takes part to create a topic or to ping Kafka during an outage.
 """
@@ -41,7 +46,6 @@ from microos.errors import (
 )
 from microos.event._kafka.cluster import (
     PING_STEP,
-    RECORD_MAX,
     KafkaCluster,
     KafkaError,
     KafkaException,
@@ -51,13 +55,8 @@ from microos.event._kafka.records import base_position, to_kafka
 from microos.event._record import EventRecord
 from microos.settings._kafka_url import LEGAL_TOPIC
 
-_DEFAULTS = {
-    "partitioner": "murmur2_random",  # The Java client's, so that its keys mix with ours.
-    "linger.ms": 1,
-    "message.timeout.ms": 10_000,
-    "message.max.bytes": RECORD_MAX,
-    "queue.buffering.max.kbytes": 64 * 1024,
-}
+PROMPT_REJECTION = 3.0
+"""Seconds after which a rejection may be that of a resend, although no connection was lost."""
 
 
 class _PublishCall(msgspec.Struct, eq=False):
@@ -75,6 +74,16 @@ class _PublishCall(msgspec.Struct, eq=False):
     """The error in a delivery report."""
     aborted_by: Exception | None = None
     """Why the call ended without its delivery reports, unless it timed out."""
+
+
+class _ConnectionLosses:
+    """Counts lost connections, which librdkafka only reports to a logger."""
+
+    count = 0
+
+    def log(self, level: int, template: str, facility: str, *arguments: str) -> None:
+        if facility in ("FAIL", "REQTMOUT"):
+            self.count += 1
 
 
 class _LoopCalls:
@@ -155,6 +164,7 @@ class KafkaProducer:
         self._known_topics: set[str] = set()
         """The topics that are known to exist."""
         self._preparing = trio.StrictFIFOLock()
+        self._losses = _ConnectionLosses()
         self._is_down = False
         self._ping_at = -inf
         """During an outage, callers fail with `_ping_error` until the next ping is due."""
@@ -202,6 +212,8 @@ class KafkaProducer:
         if calls is None:
             calls = _LoopCalls(scheduler, self._queue, on_idle=partial(self._loops.pop, scheduler))
             self._loops[scheduler] = calls
+        losses = self._losses.count
+        queued_at = self._clock.now()
         calls.add(call)
         try:
             await done.wait(do_nothing)  # Queued records can't be withdrawn on cancellation.
@@ -213,7 +225,9 @@ class KafkaProducer:
         has_timed_out = call.unreported > 0
         if has_timed_out or call.report_error is not None:
             self._known_topics -= topics  # Somebody may have deleted them.
-            raise self._not_delivered(call, timeout)
+            is_slow = self._clock.now() - queued_at > PROMPT_REJECTION
+            may_be_resent = is_slow or self._losses.count > losses
+            raise self._not_delivered(call, timeout, may_be_resent=may_be_resent)
         return call.positions
 
     def _queue(self, call: _PublishCall) -> None:
@@ -232,13 +246,16 @@ class KafkaProducer:
             except (BufferError, KafkaException) as error:
                 raise self._not_queued(error, index) from None
 
-    def _not_delivered(self, call: _PublishCall, timeout: float) -> MicroosError:
+    def _not_delivered(
+        self, call: _PublishCall, timeout: float, *, may_be_resent: bool
+    ) -> MicroosError:
         if call.unreported or call.report_error is None:
             # A hung broker keeps its connections open, so only a timeout reveals it.
             self._is_down = True
             return _uncertain(f"no response within {timeout:g} s", "deadline")
         failure = self._cluster.translate(call.report_error)
-        if isinstance(failure, RejectedError | LimitError) and not any(call.positions):
+        is_rejected = isinstance(failure, RejectedError | LimitError)
+        if is_rejected and not may_be_resent and not any(call.positions):
             return failure
         return _uncertain(self._cluster.describe(call.report_error), "connection_lost")
 
@@ -305,8 +322,9 @@ class KafkaProducer:
         def on_error(error: KafkaError) -> None:
             self._is_down |= error.code() == KafkaError._ALL_BROKERS_DOWN
 
-        options = {**_DEFAULTS, **self._cluster.url.options, "enable.idempotence": True}
-        producer = self._producer = Producer({**options, "error_cb": on_error})
+        options = self._cluster.producer_options()
+        options |= {"error_cb": on_error, "logger": self._losses, "log_level": 6}
+        producer = self._producer = Producer(options)
         arguments = producer, trio.lowlevel.current_trio_token()
         threading.Thread(None, self._poll, "microos-kafka-producer", arguments, daemon=True).start()
         return producer

@@ -40,6 +40,18 @@ RUNNING_COPIES = 3
 """A running event's value also exists as a decoded record, as arguments, and in the handler."""
 
 
+class CommitOrigin(msgspec.Struct, frozen=True, array_like=True):
+    """Which cluster has made a commit, and for which topic. See `group_offsets.py`."""
+
+    cluster_id: bytes
+    cluster: str
+    time: float
+    """The Unix time of the commit."""
+    hold: float
+    """Seconds for which other clusters must leave the group alone, which may be infinite."""
+    topic_id: str = ""
+
+
 class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
     """A `PartitionProgress` whose positions are relative to the committed offset."""
 
@@ -54,14 +66,17 @@ class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):
     """Events' `undecodable_since`, keyed like `attempted`, where it isn't zero."""
     retry_at: list[int] = []
     """For each pending event, in order."""
+    origin: CommitOrigin | None = None
 
 
-def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
+def to_commit(
+    progress: PartitionProgress, base: int, origin: CommitOrigin | None = None
+) -> tuple[int, str]:
     """Return the offset and the metadata to commit for a partition with a base position."""
     pending = sorted(progress.pending, key=attrgetter("position"))
     read_until = progress.position
     first_unhandled = pending[0].position if pending else read_until + 1
-    text = _encode_metadata(progress, pending, first_unhandled, read_until)
+    text = _encode_metadata(progress, pending, first_unhandled, read_until, origin)
 
     # Until the metadata fits, treat the later half of the pending events as unread, at the price of
     # redelivering some. Without pending events, it always fits.
@@ -69,12 +84,16 @@ def to_commit(progress: PartitionProgress, base: int) -> tuple[int, str]:
         half = len(pending) // 2
         read_until = pending[half].position - 1
         pending = pending[:half]
-        text = _encode_metadata(progress, pending, first_unhandled, read_until)
+        text = _encode_metadata(progress, pending, first_unhandled, read_until, origin)
     return first_unhandled - base, text
 
 
 def _encode_metadata(
-    progress: PartitionProgress, pending: list[UnackedEvent], first_unhandled: int, read_until: int
+    progress: PartitionProgress,
+    pending: list[UnackedEvent],
+    first_unhandled: int,
+    read_until: int,
+    origin: CommitOrigin | None,
 ) -> str:
     """Encode a partition's progress, with `pending` and `read_until` in place of its own."""
     positions = [first_unhandled, *(each.position for each in pending)]
@@ -94,6 +113,7 @@ def _encode_metadata(
             if each.undecodable_since
         },
         retry_at=[each.retry_at for each in pending],
+        origin=origin,
     )
     compressed = zlib.compress(msgspec.msgpack.encode(metadata), level=1)
     return MARK + b64encode(compressed).decode()
@@ -105,10 +125,8 @@ def from_commit(offset: int, text: str | None, base: int) -> PartitionProgress:
     If another kind of consumer or a tool committed the offset, its metadata is ignored.
     """
     first = base + offset
-    if text and text.startswith(MARK):
-        with suppress(*DECODE_ERRORS, ValueError, zlib.error):
-            data = zlib.decompress(b64decode(text.removeprefix(MARK)))
-            metadata = msgspec.msgpack.decode(data, type=_OffsetMetadata)
+    if metadata := _decode_metadata(text):
+        with suppress(ValueError):
             retry_times = metadata.retry_at or [0] * len(metadata.gaps)
             pending = tuple(
                 UnackedEvent(
@@ -122,6 +140,20 @@ def from_commit(offset: int, text: str | None, base: int) -> PartitionProgress:
             position = first + metadata.position
             return PartitionProgress(0, position, pending, metadata.crashes, metadata.is_released)
     return PartitionProgress(0, first - 1, releases=True)
+
+
+def origin_of(text: str | None) -> CommitOrigin | None:
+    """Return the origin in a commit's metadata, if it has one."""
+    metadata = _decode_metadata(text)
+    return None if metadata is None else metadata.origin
+
+
+def _decode_metadata(text: str | None) -> _OffsetMetadata | None:
+    if text and text.startswith(MARK):
+        with suppress(*DECODE_ERRORS, ValueError, zlib.error):
+            data = zlib.decompress(b64decode(text.removeprefix(MARK)))
+            return msgspec.msgpack.decode(data, type=_OffsetMetadata)
+    return None
 
 
 def without_expired(progress: PartitionProgress, first: int) -> tuple[PartitionProgress, int]:

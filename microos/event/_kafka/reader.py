@@ -27,6 +27,7 @@ from microos.event._kafka.cluster import (
     Partition,
     poll,
 )
+from microos.event._kafka.group_offsets import is_same
 from microos.event._kafka.records import base_position
 from microos.event._log.chunk import EventFilter
 from microos.event._record import StoredEvent, decode_record
@@ -216,6 +217,7 @@ class KafkaSubscription:
         event_filter: EventFilter,
         hint: Any,
         ends: dict[Partition, int],
+        topic_ids: dict[str, str],
     ) -> None:
         """`ends` has the offsets to start at. Other partitions start at the filter's `since`."""
         self._cluster = cluster
@@ -223,6 +225,9 @@ class KafkaSubscription:
         self._hint = hint
         self._next_offsets = dict(ends)
         """The offset that should come next in each assigned partition."""
+        self._topic_ids = topic_ids
+        self._rejection = ""
+        """The last rejection that looking for new partitions has met."""
         self._is_closed = False
         self._token = trio.lowlevel.current_trio_token()
         self._send, self._receive = trio.open_memory_channel[list[StoredEvent] | MicroosError](0)
@@ -247,17 +252,50 @@ class KafkaSubscription:
         with suppress(*stopped), self._cluster.reading(ends) as consumer:
             while not self._is_closed:
                 if monotonic() >= discover_at:
-                    with suppress(KafkaException):  # A subscription outlasts any outage.
-                        self._assign_new_partitions(consumer)
+                    self._discover(consumer)
                     # Until the first topic exists, there is nothing else to do, so look often.
                     interval = DISCOVERY_INTERVAL if self._next_offsets else POLL_TIMEOUT
                     discover_at = monotonic() + interval
                 self._forward(consumer, poll(consumer, POLL_TIMEOUT))
 
+    def _discover(self, consumer: Consumer) -> None:
+        try:
+            self._assign_new_partitions(consumer)
+            self._rejection = ""
+        except KafkaException as error:
+            failure = self._cluster.translate(error.args[0])
+            # A subscription outlasts any outage.
+            if not isinstance(failure, UnavailableError) and str(failure) != self._rejection:
+                self._rejection = str(failure)
+                self._pass_on(failure)
+
     def _assign_new_partitions(self, consumer: Consumer) -> None:
         """Start reading the matching partitions that aren't assigned yet."""
         cluster = self._cluster
-        new = set(cluster.partitions(self._filter.patterns)) - self._next_offsets.keys()
+        partitions = cluster.partitions(self._filter.patterns)
+        topic_ids = cluster.topic_ids(topic for topic, _ in partitions)
+
+        # librdkafka goes on at the old offsets in a topic that has been recreated, so we start it
+        # over. A topic that is merely missing may be one that this broker has yet to hear of.
+        restarted = {}
+        for topic, topic_id in topic_ids.items():
+            if not is_same(self._topic_ids.get(topic, ""), topic_id):
+                old = [each for each in self._next_offsets if each[0] == topic]
+                consumer.incremental_unassign([cluster.topic_partition(each) for each in old])
+                for each in old:
+                    del self._next_offsets[each]
+                restarted[topic] = RejectedError(
+                    f"event.backend: the topic {topic!r} has been recreated, so this subscription "
+                    "may have missed events of the old one; to read the new one from its start, "
+                    "keep iterating",
+                    reason="expired",
+                    position=base_position(topic, 0) - 1,
+                )
+        self._topic_ids |= topic_ids
+        for error in restarted.values():
+            self._pass_on(error)
+
+        new = set(partitions) - self._next_offsets.keys()
         starts = cluster.offsets(new, self._filter.since)
         consumer.incremental_assign(
             [cluster.topic_partition(partition, offset) for partition, offset in starts.items()]

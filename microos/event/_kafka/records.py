@@ -6,7 +6,8 @@ header also carries the exact value, which we use only if the record's value is 
 we wrote, because stream processors tend to keep the headers of the records that they transform.
 
 Records come from any producer, so reading one never fails: whatever exceeds our limits is
-truncated, except that an oversized value is replaced by one that no handler can decode.
+truncated, except that an ID ends in a hash of the whole, and that an oversized value is replaced by
+one that no handler can decode.
 
 Sources: CloudEvents 1.0.2 and its Kafka protocol binding; W3C Trace Context.
 """
@@ -18,6 +19,7 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
+from hashlib import sha256
 from itertools import islice
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
@@ -45,20 +47,30 @@ from microos.event._record import (
     SPAN_TRACE_ID,
     EventRecord,
     StoredEvent,
+    is_json,
     key_hash,
     media_type,
-    original_id,
 )
+from microos.event._topic import DEAD_LETTER_SUFFIX
 
 JSON = "application/json"
 BINARY = "application/octet-stream"
 STRUCTURED = "application/cloudevents+json"
+
+RECORD_MAX = 4 * limits.EVENT_MAX
+"""The size limit of the topics that we create. JSON and headers make a record exceed its event."""
+
+_VALUE_MAX = RECORD_MAX - 256 * limits.KIB
+"""The room for a value and its exact copy, beside the key and the other headers."""
 
 EXACT_VALUE = "microos_value"
 """The header that marks a value as encoded by microos: a checksum, then perhaps the exact value."""
 
 ESCAPE = "microos_meta_"
 """Precedes the name of a metadata entry that could be mistaken for one of our headers."""
+
+_LEADING_HEADERS = ["ce_specversion", "ce_id", "ce_source", "ce_type", "ce_time"]
+"""Every release of microos begins a record with these headers, in this order."""
 
 _TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 _RESERVED_PREFIXES = ("ce_", "microos_", "content-type", *_TRACE_HEADERS)
@@ -73,6 +85,12 @@ _is_plain_traceparent = re.compile(
     r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-0[0-3]"
 ).fullmatch
 """Matches a valid header whose digits are already those of an `EventRecord.span`."""
+
+_find_charset = re.compile(
+    r';\s*charset="?((?:utf-?(?:16|32)|iso|latin|windows|cp|shift|euc|gb|big5|koi8)[\w-]{0,12})',
+    re.IGNORECASE,
+).search
+"""Finds a character set other than UTF-8. Python has further codecs, which aren't for text."""
 
 
 @lru_cache(limits.TOPIC_CACHE_SIZE)
@@ -96,7 +114,7 @@ def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, 
     # The client library cuts a string at a NUL, so arbitrary text is passed as bytes.
     headers: list[tuple[str, Any]] = [
         ("ce_specversion", "1.0"),
-        ("ce_id", (original_id(record) or record.id).encode()),
+        ("ce_id", record.id.encode()),
         ("ce_source", _source(cluster, record.origin)),
         ("ce_type", record.topic),
         ("ce_time", msgspec.json.encode(timestamp)[1:-1]),  # RFC 3339, without the quotes.
@@ -134,9 +152,13 @@ def _render(packed: bytes) -> tuple[bytes, str, bool]:
         if type(plain) is bytes:
             return plain, BINARY, True
         value = msgspec.json.encode(_without_tags(plain) if MARKER in packed else plain)
-        return value, JSON, _pack(value, JSON) == packed
+        is_lossless = _pack(value, JSON) == packed
+        # JSON can be six times as large as MessagePack, and base64 adds a third to the exact copy.
+        if len(value) + (0 if is_lossless else len(packed) * 4 // 3) <= _VALUE_MAX:
+            return value, JSON, is_lossless
     except (*DECODE_ERRORS, *ENCODE_ERRORS):
-        return packed, "application/vnd.msgpack", False
+        pass
+    return packed, "application/vnd.msgpack", False
 
 
 def _pack(value: bytes, content_type: str) -> bytes:
@@ -160,18 +182,34 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     # Each step pops the headers that it has used, so that only the metadata remains.
     headers = _headers(message)
     value = message.value()
-    declared_type = headers.pop("content-type", "")
+
+    # The source alone doesn't show that we wrote a record: another producer's may begin with our
+    # cluster's name, and a stream processor takes our headers along to another topic. Dead letters
+    # stay ours under any name, because a cluster that has restored our backup reads them.
+    own_prefix = _source(cluster, "")
+    is_ours = (
+        headers.get("ce_type") == topic
+        and list(headers)[: len(_LEADING_HEADERS)] == _LEADING_HEADERS
+        and (headers["ce_source"].startswith(own_prefix) or topic.endswith(DEAD_LETTER_SUFFIX))
+    )
+    if not is_ours:
+        # Releases up to 0.7 retried dead letters through Kafka. On a record that was derived from
+        # such a retry, these headers would make all other groups skip it.
+        for name in _REDELIVERY:
+            headers.pop(name, None)
 
     # An event in structured mode has its attributes in the value. If this cluster published the
     # record, however, such a value is just the application's payload.
-    own_prefix = _source(cluster, "")
-    is_foreign = not headers.get("ce_source", "").startswith(own_prefix)
+    declared_type = headers.pop("content-type", "")
     is_plain_json = declared_type == JSON  # This saves parsing the usual content type.
-    if is_foreign and not is_plain_json and media_type(declared_type) == STRUCTURED:
+    if not is_ours and not is_plain_json and media_type(declared_type) == STRUCTURED:
         structured = _parse_structured(value)
         value = structured.value
         declared_type = structured.content_type
         headers |= structured.headers
+
+    if not is_ours and not is_plain_json and value and hint is not bytes:
+        value, declared_type = _as_utf8(value, declared_type)
 
     data, content_type = _value(value, declared_type, headers.pop(EXACT_VALUE, ""), hint)
     if len(data) > limits.EVENT_MAX:
@@ -183,8 +221,14 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
 
     partition = message.partition()
     offset = message.offset()
-    id = headers.pop("ce_id", "") or f"{partition}-{offset}"
     source = headers.pop("ce_source", "")
+    id = headers.pop("ce_id", "")
+    if not id:
+        # The timestamp tells the record from one at the same offset in a recreated topic.
+        id = f"{topic}/{partition}/{offset}/{message.timestamp()[1]}"
+    elif source and not is_ours:
+        # A CloudEvent's ID is only unique together with its source. The HTTP API does the same.
+        id = f"{source.replace(' ', '%20')} {id}"
     origin = unquote(source.removeprefix(own_prefix)) if source.startswith(own_prefix) else source
     time = _time(headers.pop("ce_time", ""), message)
     headers.pop("ce_specversion", None)
@@ -198,7 +242,7 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     record = EventRecord(
         topic,
         key[:_TEXT_MAX],
-        id[:_TEXT_MAX],
+        id if len(id) <= _TEXT_MAX else _shorten(id),
         time,
         origin[:_TEXT_MAX],
         data,
@@ -210,12 +254,26 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     return StoredEvent(position, key_hash(key, position), encode(record))
 
 
+def _shorten(id: str) -> str:
+    digest = sha256(id.encode()).hexdigest()
+    return id[: _TEXT_MAX - len(digest)] + digest
+
+
 def _headers(message: Any) -> dict[str, str]:
     try:
         pairs = message.headers() or ()
         return {name: text.decode("utf-8", _INVALID_TEXT) if text else "" for name, text in pairs}
     except (UnicodeDecodeError, SystemError):  # The client library can't decode a header's name.
         return {}
+
+
+def _as_utf8(value: bytes, content_type: str) -> tuple[bytes, str]:
+    """Return text in UTF-8, which is how handlers decode it. Anything else stays as it is."""
+    kind = media_type(content_type)
+    if kind.startswith("text/") and (match := _find_charset(content_type)):
+        with suppress(LookupError, UnicodeError):
+            return value.decode(match[1]).encode(), kind
+    return value, content_type
 
 
 def _value(data: bytes | None, content_type: str, exact: str, hint: Any) -> tuple[bytes, str]:
@@ -235,20 +293,27 @@ def _value(data: bytes | None, content_type: str, exact: str, hint: Any) -> tupl
 
 def _time(text: str, message: Any) -> int:
     """Return an event's time in microseconds, from its header or else from Kafka's timestamp."""
+    timestamp: int = message.timestamp()[1] * 1000
     try:
-        time = (datetime.fromisoformat(text) - _EPOCH) // _MICROSECOND
+        time = (datetime.fromisoformat(text.upper()) - _EPOCH) // _MICROSECOND
     except (ValueError, TypeError):
-        time = message.timestamp()[1] * 1000
+        time = timestamp
+    # A search finds its start by Kafka's timestamps, so it would miss an event with a later time.
+    if 0 < timestamp <= time - 1000:
+        time = timestamp
     return time if 0 <= time <= _TIME_MAX else min(max(time, 0), _TIME_MAX)
 
 
 def _metadata(headers: dict[str, str]) -> dict[str, str]:
     # A dead letter adds four entries, two of which its redelivery keeps.
     kept = {name: headers.pop(name)[:_TEXT_MAX] for name in _REDELIVERY if name in headers}
-    return kept | {
-        name.removeprefix("ce_").removeprefix(ESCAPE)[:_TEXT_MAX]: text[:_TEXT_MAX]
-        for name, text in islice(headers.items(), limits.EVENT_METADATA_PAIRS - 4)
-    }
+    # A CloudEvent's attributes come first, so that no other header displaces or overwrites them.
+    entries: dict[str, str] = {}
+    for name in sorted(headers, key=lambda name: not name.startswith("ce_")):
+        key = name.removeprefix("ce_").removeprefix(ESCAPE)[:_TEXT_MAX]
+        if key not in _REDELIVERY:
+            entries.setdefault(key, headers[name][:_TEXT_MAX])
+    return kept | dict(islice(entries.items(), limits.EVENT_METADATA_PAIRS - 4))
 
 
 def _pop_span(headers: dict[str, str]) -> bytes:
@@ -294,12 +359,22 @@ def _parse_structured(data: bytes | None) -> _StructuredEvent:
         fields = msgspec.json.decode(data or b"", type=dict[str, msgspec.Raw])
         value = bytes(fields.pop("data")) if "data" in fields else None
         attributes = {name: msgspec.json.decode(each) for name, each in fields.items()}
-        content_type = JSON
-        if encoded := attributes.pop("data_base64", None):
+        declared_type = str(attributes.pop("datacontenttype", None) or "")
+        kind = media_type(declared_type)
+        content_type = declared_type if is_json(kind) else JSON
+        if (encoded := attributes.pop("data_base64", None)) is not None:
             value = b64decode(encoded)
-            content_type = str(attributes.get("datacontenttype", BINARY))
+            content_type = declared_type or BINARY
+        elif value and value.startswith(b'"') and kind and not kind.endswith(("/json", "+json")):
+            # The string is the content itself (JSON event format, section 3.1.2). It has already
+            # been decoded, so its original charset no longer applies.
+            value = msgspec.json.decode(value).encode()
+            content_type = kind if "charset" in declared_type.lower() else declared_type
     except (*DECODE_ERRORS, ValueError, TypeError):
         return _StructuredEvent(data, STRUCTURED, headers={})
-    attributes.pop("datacontenttype", None)
-    headers = {f"ce_{name}": str(each) for name, each in attributes.items() if each is not None}
+    headers = {
+        f"ce_{name}": each if type(each) is str else msgspec.json.encode(each).decode()
+        for name, each in attributes.items()
+        if each is not None
+    }
     return _StructuredEvent(value, content_type, headers)

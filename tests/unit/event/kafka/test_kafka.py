@@ -42,7 +42,7 @@ from microos.event._groups.commands import PartitionProgress, UnackedEvent
 from microos.event._groups.node_groups import ConsumerGroups
 from microos.event._kafka.backpressure import BACKLOG_MAX
 from microos.event._kafka.cluster import KafkaCluster, KafkaError, KafkaException
-from microos.event._kafka.consumer import _Poller
+from microos.event._kafka.poller import KafkaPoller
 from microos.event._kafka.progress import METADATA_MAX, from_commit, to_commit
 from microos.event._kafka.records import STRUCTURED
 from microos.settings._kafka_url import parse_url
@@ -156,10 +156,10 @@ async def test_we_read_an_ordinary_producer(kafka: str) -> None:
         await until(lambda: len(orders) == 3 and len(raw) == 2)
         await until(member.events.dead_letters, "orders", length=3)
         found = await member.events.search("order.placed")
-    assert sorted((e.value.id, e.id, e.key, e.origin, e.trace) for e in orders) == [
-        (0, "e0", "k", "/java", TRACE),
-        (1, "e1", "k", "/java", TRACE),
-        (2, "0-2", "", "", ""),
+    assert sorted((e.value.id, e.id[:17], e.key, e.origin, e.trace) for e in orders) == [
+        (0, "/java e0", "k", "/java", TRACE),
+        (1, "/java e1", "k", "/java", TRACE),
+        (2, "order.placed/0/2/", "", "", ""),
     ]
     assert found[0].metadata["type"] == "com.shop.order"
     assert [event.value for event in found[2:]] == [{"id": 2}, None, b"\xff", b""]
@@ -318,12 +318,12 @@ async def test_events_that_kafka_deletes_unhandled_are_reported(
     monkeypatch.setattr("microos.event._kafka.backpressure.BACKLOG_MAX", 1)
     paused: list[Any] = []
 
-    def pause(poller: _Poller, consumer: Consumer, partitions: Any) -> None:
+    def pause(poller: KafkaPoller, consumer: Consumer, partitions: Any) -> None:
         original(poller, consumer, partitions)
         paused.extend(partitions)
 
-    original = _Poller._pause
-    monkeypatch.setattr(_Poller, "_pause", pause)
+    original = KafkaPoller._pause
+    monkeypatch.setattr(KafkaPoller, "_pause", pause)
 
     @shop.on("order.placed", group="shop", durable=True)
     async def handle(number: int) -> None:
@@ -353,15 +353,15 @@ async def test_events_that_kafka_deletes_unhandled_are_reported(
 async def test_log_truncation_does_not_skip_a_failing_event(
     kafka: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop, seen, original = Service("shop"), list[int](), _Poller._receive
+    shop, seen, original = Service("shop"), list[int](), KafkaPoller._receive
     truncations = [TopicPartition(parse_url(kafka).prefix + "order.placed", 0, 2)]
 
-    def receive(poller: _Poller, consumer: Consumer, timeout: float) -> Any:
+    def receive(poller: KafkaPoller, consumer: Consumer, timeout: float) -> Any:
         if 2 in seen and truncations:  # This is what librdkafka does after an unclean election.
             consumer.seek(truncations.pop())
         return original(poller, consumer, timeout)
 
-    monkeypatch.setattr(_Poller, "_receive", receive)
+    monkeypatch.setattr(KafkaPoller, "_receive", receive)
 
     @shop.on("order.placed", group="shop", durable=True, attempts=100)
     async def handle(number: int) -> None:

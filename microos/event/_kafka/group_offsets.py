@@ -1,0 +1,143 @@
+"""Reads a group's committed offsets, and decides whose they are and which of them still apply.
+
+Kafka knows a group and a topic only by name. So each of our commits has a `CommitOrigin`, which
+protects against two mistakes:
+
+- A copy of the application, such as a test of a backup, would join the same group and take its
+  events. A group therefore belongs to the cluster that committed last. One with data directories
+  keeps it until an operator has another adopt it. One without them returns under a new ID after
+  every restart, so it only keeps the group while it consumes.
+- A recreated topic reuses its offsets, and a consumer that hasn't noticed yet goes on committing
+  the old ones. A commit therefore only applies to the topic with its ID.
+
+The commits of Kafka's tools, and of releases up to 0.7, have no origin. They apply to any topic,
+and any cluster may take them over.
+
+The functions that take a `KafkaCluster` block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from time import sleep
+from typing import NamedTuple
+
+import msgspec
+
+from microos.event._groups.broker_state import BrokerState
+from microos.event._kafka.cluster import KafkaCluster, Partition, TopicPartition
+from microos.event._kafka.progress import CommitOrigin, from_commit, origin_of, to_commit
+from microos.event._topic import matches_any
+
+PROPAGATION_DELAY = 0.5
+"""Seconds after which we expect every broker to know of a new topic."""
+
+
+class GroupOffsets(NamedTuple):
+    """What Kafka has of a group's topics and offsets."""
+
+    partitions: list[Partition]
+    topic_ids: dict[str, str]
+    commits: dict[Partition, TopicPartition]
+    """The commits that apply to `partitions`."""
+    lost_topics: list[str]
+    """The topics that the cluster remembers, but that have been deleted or replaced."""
+    other_owner: CommitOrigin | None
+
+
+def read_group(
+    cluster: KafkaCluster,
+    name: str,
+    patterns: Sequence[str],
+    state: BrokerState,
+    ours: CommitOrigin,
+) -> GroupOffsets:
+    """Return a group's offsets, as seen by the cluster whose commits would have `ours`."""
+    committed = cluster.committed(name)
+    listed = cluster.partitions(patterns)
+    remembered = [topic for topic in state.topics if matches_any(patterns, topic)]
+    topic_ids = cluster.topic_ids([*remembered, *(topic for topic, _ in listed)])
+    if missing := [topic for topic in remembered if topic not in topic_ids]:
+        sleep(PROPAGATION_DELAY)  # A topic that has only just been created must not count as lost.
+        topic_ids |= cluster.topic_ids(missing)
+    partitions = [(topic, number) for topic, number in listed if topic in topic_ids]
+    lost_topics = [
+        topic for topic in remembered if not is_same(state.topics[topic].id, topic_ids.get(topic))
+    ]
+    commits = applicable({p: committed[p] for p in partitions if p in committed}, topic_ids)
+    owner = other_owner(committed.values(), ours)
+    return GroupOffsets(partitions, topic_ids, commits, lost_topics, owner)
+
+
+def is_same(earlier_id: str, topic_id: str | None) -> bool:
+    """Return whether a topic exists and is the earlier one, as far as Kafka's IDs can tell."""
+    return topic_id is not None and (earlier_id == topic_id or not earlier_id or not topic_id)
+
+
+def applicable(
+    commits: Mapping[Partition, TopicPartition], topic_ids: Mapping[str, str]
+) -> dict[Partition, TopicPartition]:
+    """Leave out the partitions without a commit, and the commits for an earlier topic."""
+    found = {}
+    for (topic, number), commit in commits.items():
+        origin = origin_of(commit.metadata)
+        if commit.offset >= 0 and is_same(origin.topic_id if origin else "", topic_ids.get(topic)):
+            found[topic, number] = commit
+    return found
+
+
+def other_owner(commits: Iterable[TopicPartition], ours: CommitOrigin) -> CommitOrigin | None:
+    """Return the origin of the latest commit that still holds its group, unless it is our own."""
+    origins = filter(None, (origin_of(commit.metadata) for commit in commits))
+    holding = [each for each in origins if each.time + each.hold > ours.time]
+    latest = max(holding, key=lambda each: (each.time, each.cluster_id), default=ours)
+    return None if latest.cluster_id == ours.cluster_id else latest
+
+
+def initial_offsets(
+    cluster: KafkaCluster,
+    partitions: Iterable[Partition],
+    topic_ids: Mapping[str, str],
+    state: BrokerState,
+    since: float,
+) -> dict[Partition, int]:
+    """Return where a group goes on in partitions without a commit. That offset may have expired.
+
+    Args:
+        since: The Unix time at which the group starts in the topics that are older than it.
+    """
+    offsets = {}
+    by_time = []
+    for partition in partitions:
+        topic, number = partition
+        saved = state.topics.get(topic)
+        if saved is None and not state.is_new(topic):
+            by_time.append(partition)
+        elif saved is None or not is_same(saved.id, topic_ids[topic]):
+            offsets[partition] = 0
+        else:
+            offsets[partition] = saved.offsets.get(number, 0)
+            # Without IDs, this may be a new topic, whose first events we must not skip.
+            if not (saved.id and topic_ids[topic]):
+                by_time.append(partition)
+    for partition, offset in cluster.offsets(by_time, since).items():
+        offsets[partition] = min(offset, offsets.get(partition, offset))
+    return offsets
+
+
+def adopt(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> None:
+    """Make a group ours, and keep its progress."""
+    commits = []
+    for partition, commit in cluster.committed(name).items():
+        if origin := origin_of(commit.metadata):
+            progress = from_commit(commit.offset, commit.metadata, base=0)
+            adopted = msgspec.structs.replace(ours, topic_id=origin.topic_id)
+            commits.append(cluster.topic_partition(partition, *to_commit(progress, 0, adopted)))
+    if commits:
+        cluster.replace_commits(name, commits)
+
+
+def delete(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> None:
+    """Delete a group's offsets, unless they are another cluster's."""
+    if other_owner(cluster.committed(name).values(), ours) is None:
+        cluster.delete_group(name)
