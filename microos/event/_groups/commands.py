@@ -285,8 +285,12 @@ class BrokerTopic(msgspec.Struct, frozen=True, array_like=True):
 
     id: _Text
     """Differs for a later topic with the same name. It is empty if the broker has no IDs."""
-    offsets: dict[_Count, _Position]
-    """The first unhandled offset, by partition. It is 0 for those that aren't listed."""
+    offsets: tuple[_Position, ...]
+    """The first unhandled offset, by partition."""
+
+    def offset(self, partition: int) -> int:
+        """Return 0 for a partition that is newer than `offsets`."""
+        return self.offsets[partition] if partition < len(self.offsets) else 0
 
 
 class UpdateBrokerState(msgspec.Struct, frozen=True, array_like=True, tag=14):

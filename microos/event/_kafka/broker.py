@@ -18,7 +18,7 @@ from microos.event._kafka.cluster import KafkaCluster, Partition
 from microos.event._kafka.consumer import KafkaConsumer
 from microos.event._kafka.group_keeper import our_origin
 from microos.event._kafka.producer import KafkaProducer
-from microos.event._kafka.progress import CommitOrigin, from_commit, without_expired
+from microos.event._kafka.progress import from_commit, without_expired
 from microos.event._log.chunk import EventFilter
 from microos.event._record import StoredEvent, decode_record
 from microos.event._store import GroupLag
@@ -91,8 +91,7 @@ class KafkaBroker:
         if not any(map(is_broker_topic, group.patterns)):
             return GroupLag()
         try:
-            ours = our_origin(self._kernel)
-            found = await self._cluster.run(self._lag, name, group, ours, with_age)
+            found = await self._cluster.run(self._lag, name, group, with_age)
         except RejectedError:
             if not group.broker.rejection:
                 raise
@@ -100,16 +99,17 @@ class KafkaBroker:
         # Consumers record the losses themselves, and may still have expired events in memory.
         return GroupLag(found.lag, found.oldest) if group.consumers else found
 
-    def _lag(self, name: str, group: ConsumerGroup, ours: CommitOrigin, with_age: bool) -> GroupLag:
+    def _lag(self, name: str, group: ConsumerGroup, with_age: bool) -> GroupLag:
         """Compare a group's offsets with what Kafka has of its partitions. This blocks."""
         cluster = self._cluster
         patterns = [each for each in group.patterns if is_broker_topic(each)]
-        found = group_offsets.read_group(cluster, name, patterns, group.broker, ours)
+        found = group_offsets.read_topics(cluster, patterns, group.broker)
+        commits = group_offsets.applicable(cluster.committed(name, found.partitions), found.ids)
         oldest_offsets = cluster.oldest_offsets(found.partitions)
         end_offsets = cluster.end_offsets(found.partitions, stable=True)
-        uncommitted = [each for each in found.partitions if each not in found.commits]
+        uncommitted = [each for each in found.partitions if each not in commits]
         initial_offsets = group_offsets.initial_offsets(
-            cluster, uncommitted, found.topic_ids, group.broker, group.since
+            cluster, uncommitted, found.ids, group.broker, group.since
         )
 
         lag = 0
@@ -118,7 +118,7 @@ class KafkaBroker:
         for partition in found.partitions:
             oldest = oldest_offsets[partition]
             end = end_offsets[partition]
-            commit = found.commits.get(partition)
+            commit = commits.get(partition)
             offset = initial_offsets[partition] if commit is None else commit.offset
             # Some later events may have been handled already, which the commit's metadata says.
             progress = from_commit(offset, None if commit is None else commit.metadata, base=0)
@@ -130,7 +130,7 @@ class KafkaBroker:
                 backlogs[partition] = range(max(oldest, offset), end)
 
         oldest_time = self._oldest_time(backlogs) if with_age else 0.0
-        return GroupLag(lag, oldest_time, expired, tuple(found.lost_topics))
+        return GroupLag(lag, oldest_time, expired, tuple(found.lost))
 
     def _oldest_time(self, backlogs: dict[Partition, range]) -> float:
         """Return the earliest Unix time among the first events of some offset ranges, or 0."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import cached_property
 from itertools import cycle, islice
 from time import monotonic, sleep
@@ -484,8 +484,23 @@ class KafkaCluster:
                     raise
             sleep(LEADER_RETRY_DELAY)
 
-    def committed(self, group: str) -> dict[Partition, TopicPartition]:
-        """Return a group's committed offsets, with their metadata."""
+    def committed(
+        self, group: str, partitions: Sequence[Partition]
+    ) -> dict[Partition, TopicPartition]:
+        """Return a group's committed offsets in some partitions, with their metadata."""
+        if not partitions:
+            return {}
+        # The admin client can abort the process if it loses the coordinator during a request
+        # (librdkafka issue 4605), so routine requests use a consumer, which doesn't join the group.
+        with closing(Consumer(self.consumer_options(group))) as consumer:
+            found = consumer.committed([*map(self.topic_partition, partitions)], TIMEOUT)
+        for each in found:
+            if each.error is not None and each.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+                raise KafkaException(each.error)
+        return {self.partition_of(each): each for each in found if each.offset >= 0}
+
+    def all_committed(self, group: str) -> dict[Partition, TopicPartition]:
+        """Like `committed`, for all topics. Only an operator's commands use it."""
         request = ConsumerGroupTopicPartitions(self.url.prefix + group)
         with self._asking_coordinator() as admin:
             futures = admin.list_consumer_group_offsets([request], request_timeout=TIMEOUT)

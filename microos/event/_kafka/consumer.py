@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 import msgspec
 import trio
@@ -146,8 +147,8 @@ class KafkaConsumer(GroupConsumer):
             for topic in self._patterns:
                 if "*" not in topic:
                     await self.cluster.run(self.cluster.create, topic)
-            await self.keeper.save(await self.keeper.read(), with_offsets=False)
-        except (ConflictError, RejectedError) as error:
+            await self.keeper.refresh()
+        except RejectedError as error:
             self.has_joined.set()
             await self.keeper.report_rejection(str(error))
             raise
@@ -203,7 +204,7 @@ class KafkaConsumer(GroupConsumer):
         if poller.error is not None:
             raise poller.error
         with suppress(MicroosError), self._clock.timeout(FINAL_SAVE_TIMEOUT):
-            await self.keeper.save(await self.keeper.read(), with_offsets=True)
+            await self.keeper.refresh()
 
     async def _poll_and_dispatch(
         self,
@@ -250,26 +251,23 @@ class KafkaConsumer(GroupConsumer):
         """Follow the group's topics and its owner. Kafka's patterns can't exclude dead letters."""
         has_wildcards = any("*" in pattern for pattern in self._patterns)
         membership.topics = [] if has_wildcards else sorted(self._patterns)
-        save_at = self._clock.now() + SAVE_INTERVAL
         while True:
             try:
-                found = await self.keeper.read()
-                is_due = self._clock.now() >= save_at
-                await self.keeper.save(found, with_offsets=is_due)
+                found = await self.keeper.refresh_topics()
                 if has_wildcards:
                     membership.topics = sorted({topic for topic, _ in found.partitions})
                 # librdkafka goes on at the old offsets in a recreated topic, so we rejoin.
-                assigned = membership.topic_ids.items()
-                if any(
-                    topic in found.topic_ids and not is_same(old, found.topic_ids[topic])
-                    for topic, old in assigned
-                ):
-                    self._transition("leave")
+                for topic, old_id in membership.topic_ids.items():
+                    if topic in found.ids and not is_same(old_id, found.ids[topic]):
+                        self._transition("leave")
+
+                is_due = self._clock.now() >= membership.refresh_at
                 if is_due:
-                    save_at = self._clock.now() + SAVE_INTERVAL
-                # An assignment ends a rejection. But there may be nothing to assign, or the rejected
-                # consumer may have been another one, which has gone since.
-                if not found.partitions or (is_due and assigned):
+                    membership.refresh_at = self._clock.now() + SAVE_INTERVAL
+                    await self.keeper.refresh(is_consuming=True)
+                # An assignment ends a rejection. But there may be nothing to assign, or the
+                # rejected consumer may have been another one, which has gone since.
+                if is_due or not found.partitions:
                     await self.keeper.report_rejection("")
             except ConflictError:
                 session.end("revoked")  # Another cluster has joined at the same moment as we did.
@@ -386,6 +384,8 @@ class _Membership:
         """The topics that the polling thread should subscribe to."""
         self.topic_ids: dict[str, str] = {}
         """The IDs that the assigned topics had when they were assigned."""
+        self.refresh_at = inf
+        """When to check the group's owner and to copy its offsets, once we have partitions."""
         self._partitions: list[Partition] = []
         """The assigned partitions. The core knows each one by its index."""
         self._numbers: dict[Partition, int] = {}
@@ -416,6 +416,9 @@ class _Membership:
         """Take over partitions."""
         await self._consumer.keeper.report_rejection("")
         self.topic_ids = topic_ids
+        self.refresh_at = (
+            self._clock.now() + DISCOVERY_INTERVAL
+        )  # All owners have committed by then.
         self._partitions = list(assigned)
         self._backpressure.paused.clear()
         self._commit_requested_at = self._clock.now()

@@ -1,6 +1,6 @@
 """Keeps the cluster's `BrokerState` of a group up to date with Kafka.
 
-Each consumer does so before it joins, every few seconds while it consumes, and after it has left.
+Each consumer does so before it joins, periodically while it consumes, and after it has left.
 Only changes are written to the log, so the consumers of a group rarely repeat each other.
 
 Threads: node only.
@@ -8,6 +8,7 @@ Threads: node only.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
@@ -21,9 +22,15 @@ from microos.event._groups.dispatcher import shorten_error
 from microos.event._groups.group import ConsumerGroup
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._groups.subscriber import TIMEOUT, ConsumerContext
-from microos.event._kafka.cluster import KafkaCluster, Partition
-from microos.event._kafka.group_offsets import GroupOffsets, initial_offsets, read_group
-from microos.event._kafka.progress import CommitOrigin
+from microos.event._kafka.cluster import KafkaCluster, Partition, TopicPartition
+from microos.event._kafka.group_offsets import (
+    GroupTopics,
+    applicable,
+    initial_offsets,
+    other_owner,
+    read_topics,
+)
+from microos.event._kafka.progress import CommitOrigin, origin_of
 from microos.event._topic import matches_any
 
 
@@ -56,11 +63,29 @@ class GroupKeeper:
             raise UnavailableError("the consumer has left its group")
         return group
 
-    async def read(self) -> GroupOffsets:
-        """Return the group's offsets, or raise `ConflictError` if they are another cluster's."""
-        subject = self._cluster, self._name, self._patterns, self.group().broker
-        found = await self._cluster.run(read_group, *subject, our_origin(self._kernel))
-        if owner := found.other_owner:
+    async def refresh_topics(self) -> GroupTopics:
+        """Return the group's topics, and record those that have appeared or gone."""
+        found = await self._read_topics()
+        await self._save(found, commits={})
+        return found
+
+    async def refresh(self, *, is_consuming: bool = False) -> None:
+        """Record the group's topics and offsets.
+
+        Raises:
+            ConflictError: If the group is another cluster's.
+        """
+        found = await self._read_topics()
+        commits = await self._cluster.run(self._cluster.committed, self._name, found.partitions)
+
+        # Two clusters that join at the same moment both find the group free, and then take turns
+        # at committing last. So a consumer that sees any other cluster's commit leaves.
+        ours = our_origin(self._kernel)
+        compared = [*commits.values()]
+        if is_consuming:
+            origins = ((each, origin_of(each.metadata)) for each in compared)
+            compared = [each for each, by in origins if by and by.cluster_id != ours.cluster_id]
+        if owner := other_owner(compared, ours):
             remedy = "stop that cluster's consumers"
             if owner.hold == inf:
                 remedy += f" and run `microos event adopt-group {quote(self._name)}`"
@@ -70,36 +95,38 @@ class GroupKeeper:
                 "another prefix in the URL",
                 reason="exists",
             )
-        return found
+        await self._save(found, applicable(commits, found.ids))
 
-    async def save(self, found: GroupOffsets, *, with_offsets: bool) -> None:
-        """Record the topics that have appeared or gone, and optionally all offsets."""
+    async def _read_topics(self) -> GroupTopics:
+        state = self.group().broker
+        return await self._cluster.run(read_topics, self._cluster, self._patterns, state)
+
+    async def _save(self, found: GroupTopics, commits: dict[Partition, TopicPartition]) -> None:
         group = self.group()
         state = group.broker
-        offsets: dict[Partition, int] = {p: commit.offset for p, commit in found.commits.items()}
+        offsets = {partition: commit.offset for partition, commit in commits.items()}
 
         # A pattern begins with the topics that exist now. From then on, we can tell a topic that
         # is newer than the group, and read all of it, whatever timestamps its producers choose.
-        starts: dict[str, BrokerTopic] = {}
+        older = []
         if state.patterns != self._patterns:
             older = [p for p in found.partitions if not matches_any(state.patterns, p[0])]
-            subject = [p for p in older if p not in offsets], found.topic_ids, state, group.since
+            subject = [p for p in older if p not in offsets], found.ids, state, group.since
             offsets |= await self._cluster.run(initial_offsets, self._cluster, *subject)
-            for topic, number in older:
-                start = starts.setdefault(topic, BrokerTopic(found.topic_ids[topic], {}))
-                start.offsets[number] = offsets[topic, number]
 
         current = {}
-        for topic, topic_id in found.topic_ids.items():
-            saved = None if topic in found.lost_topics else state.topics.get(topic)
-            current[topic] = BrokerTopic(topic_id, dict(saved.offsets) if saved else {})
-        for (topic, number), offset in offsets.items():
-            current[topic].offsets[number] = offset
+        for topic, count in Counter(topic for topic, _ in found.partitions).items():
+            saved = None if topic in found.lost else state.topics.get(topic)
+            latest = [
+                offsets.get((topic, n), saved.offset(n) if saved else 0) for n in range(count)
+            ]
+            current[topic] = BrokerTopic(found.ids[topic], tuple(latest))
+        starts = {topic: current[topic] for topic, _ in older}
 
-        changes = {topic: current.get(topic) for topic in found.lost_topics}
+        changes = {topic: current.get(topic) for topic in found.lost}
         for topic, now in current.items():
             saved = state.topics.get(topic)
-            if state.is_new(topic) if saved is None else (with_offsets and now != saved):
+            if state.is_new(topic) if saved is None else now != saved:
                 changes[topic] = now
 
         if changes or state.patterns != self._patterns:
@@ -107,7 +134,7 @@ class GroupKeeper:
                 patterns=self._patterns,
                 starts=dict([*starts.items()][:BROKER_TOPICS_MAX]),
                 topics=dict([*changes.items()][:BROKER_TOPICS_MAX]),
-                lost_topics=tuple(found.lost_topics),
+                lost_topics=tuple(found.lost),
             )
 
     async def report_truncated(self, topic: str) -> None:

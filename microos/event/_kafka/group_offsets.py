@@ -33,40 +33,25 @@ PROPAGATION_DELAY = 0.5
 """Seconds after which we expect every broker to know of a new topic."""
 
 
-class GroupOffsets(NamedTuple):
-    """What Kafka has of a group's topics and offsets."""
+class GroupTopics(NamedTuple):
+    """The topics that Kafka has for a group."""
 
     partitions: list[Partition]
-    topic_ids: dict[str, str]
-    commits: dict[Partition, TopicPartition]
-    """The commits that apply to `partitions`."""
-    lost_topics: list[str]
+    ids: dict[str, str]
+    lost: list[str]
     """The topics that the cluster remembers, but that have been deleted or replaced."""
-    other_owner: CommitOrigin | None
 
 
-def read_group(
-    cluster: KafkaCluster,
-    name: str,
-    patterns: Sequence[str],
-    state: BrokerState,
-    ours: CommitOrigin,
-) -> GroupOffsets:
-    """Return a group's offsets, as seen by the cluster whose commits would have `ours`."""
-    committed = cluster.committed(name)
+def read_topics(cluster: KafkaCluster, patterns: Sequence[str], state: BrokerState) -> GroupTopics:
     listed = cluster.partitions(patterns)
     remembered = [topic for topic in state.topics if matches_any(patterns, topic)]
-    topic_ids = cluster.topic_ids([*remembered, *(topic for topic, _ in listed)])
-    if missing := [topic for topic in remembered if topic not in topic_ids]:
+    ids = cluster.topic_ids([*remembered, *(topic for topic, _ in listed)])
+    if missing := [topic for topic in remembered if topic not in ids]:
         sleep(PROPAGATION_DELAY)  # A topic that has only just been created must not count as lost.
-        topic_ids |= cluster.topic_ids(missing)
-    partitions = [(topic, number) for topic, number in listed if topic in topic_ids]
-    lost_topics = [
-        topic for topic in remembered if not is_same(state.topics[topic].id, topic_ids.get(topic))
-    ]
-    commits = applicable({p: committed[p] for p in partitions if p in committed}, topic_ids)
-    owner = other_owner(committed.values(), ours)
-    return GroupOffsets(partitions, topic_ids, commits, lost_topics, owner)
+        ids |= cluster.topic_ids(missing)
+    partitions = [(topic, number) for topic, number in listed if topic in ids]
+    lost = [topic for topic in remembered if not is_same(state.topics[topic].id, ids.get(topic))]
+    return GroupTopics(partitions, ids, lost)
 
 
 def is_same(earlier_id: str, topic_id: str | None) -> bool:
@@ -116,7 +101,7 @@ def initial_offsets(
         elif saved is None or not is_same(saved.id, topic_ids[topic]):
             offsets[partition] = 0
         else:
-            offsets[partition] = saved.offsets.get(number, 0)
+            offsets[partition] = saved.offset(number)
             # Without IDs, this may be a new topic, whose first events we must not skip.
             if not (saved.id and topic_ids[topic]):
                 by_time.append(partition)
@@ -128,7 +113,7 @@ def initial_offsets(
 def adopt(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> None:
     """Make a group ours, and keep its progress."""
     commits = []
-    for partition, commit in cluster.committed(name).items():
+    for partition, commit in cluster.all_committed(name).items():
         if origin := origin_of(commit.metadata):
             progress = from_commit(commit.offset, commit.metadata, base=0)
             adopted = msgspec.structs.replace(ours, topic_id=origin.topic_id)
@@ -139,5 +124,5 @@ def adopt(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> None:
 
 def delete(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> None:
     """Delete a group's offsets, unless they are another cluster's."""
-    if other_owner(cluster.committed(name).values(), ours) is None:
+    if other_owner(cluster.all_committed(name).values(), ours) is None:
         cluster.delete_group(name)

@@ -79,6 +79,7 @@ class GroupMembership(Protocol):
     """The node's side of a membership, whose methods run in the node's thread."""
 
     since: float
+    topics: list[str]
 
     async def broker_state(self) -> BrokerState: ...
 
@@ -113,7 +114,6 @@ class KafkaPoller:
         self._next_offsets: dict[Partition, int] = {}
         """The offset that should come next in each assigned partition."""
         self._topic_ids: dict[str, str] = {}
-        self._group = ""
         self._is_closing = False
         """Makes the rebalancing callbacks do nothing when `Consumer.close` runs them."""
         self._problem = ""
@@ -122,7 +122,6 @@ class KafkaPoller:
         """Why the thread has exited, or None if the consumer left its group in an orderly way."""
 
     def start(self, group: str, handler_timeout: float) -> None:
-        self._group = group
         # librdkafka accepts at most one day.
         interval = int(min(handler_timeout + POLL_INTERVAL_MARGIN, 86_400) * 1000)
         options = {"max.poll.interval.ms": interval, **self._cluster.consumer_options(group)}
@@ -307,10 +306,11 @@ class KafkaPoller:
         # The group's owner or one of its topics may have changed since we joined. Joining again
         # deals with both. The first test of the owner is only an optimization.
         ours = self._call(self._membership.origin)
-        if other_owner(commits.values(), ours) and other_owner(
-            cluster.committed(self._group).values(), ours
-        ):
-            raise MembershipLostError
+        if other_owner(commits.values(), ours):
+            everywhere = cluster.partitions(self._membership.topics)
+            all_commits = self._read_commits(consumer, [*map(cluster.topic_partition, everywhere)])
+            if other_owner(all_commits.values(), ours):
+                raise MembershipLostError
         for topic, _ in commits:
             saved = state.topics.get(topic)
             if not is_same(saved.id if saved else "", self._topic_ids.get(topic)):

@@ -93,6 +93,16 @@ def test_offsets_are_requested_again_until_a_new_partition_has_a_leader() -> Non
     assert cluster.offsets([("orders", 0)], None) == {("orders", 0): 7}
 
 
+def test_a_topic_that_we_may_not_see_does_not_look_empty() -> None:
+    cluster = KafkaCluster("kafka://127.0.0.1:9092", "shop")
+    denied = Mock(error=KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED), partitions={})
+    admin = vars(cluster)["_admin"] = Mock()
+    admin.list_topics.side_effect = lambda *name, **_: Mock(topics=dict.fromkeys(name[:1], denied))
+
+    with pytest.raises(RejectedError, match="'orders'"):
+        trio.run(cluster.run, cluster.partitions, ["orders"])
+
+
 async def test_an_ordinary_consumer_reads_our_events(kafka: str) -> None:
     order = Order(id=1, placed=datetime(2026, 1, 2, tzinfo=UTC))
     values = [b"\xff", {"at": order.placed, 5: (b"x", Decimal(1))}, None, float("inf"), 1 << 63]
@@ -273,7 +283,7 @@ async def test_a_failing_key_holds_back_the_offset_and_bounds_memory(kafka: str)
             core: Any = node.events._parts.consumer_groups.consumers[-1].core
             assert core.backlogs()[0] < 2 * BACKLOG_MAX
         broker: Any = member.events._broker
-        assert [each.offset for each in broker._cluster.committed("shop").values()] == [1]
+        assert [each.offset for each in broker._cluster.all_committed("shop").values()] == [1]
         (group,) = await member.events.groups()
         assert (group.lag, group.failing, group.oldest > 0) == (total - 3, 1, True)
 
@@ -283,7 +293,7 @@ async def test_a_failing_key_holds_back_the_offset_and_bounds_memory(kafka: str)
             await member.events.skip("shop", failing.id)
             await until(lambda: len(handled) >= total - 1)
         await member.events.delete_group("shop")
-        assert broker._cluster.committed("shop") == {}
+        assert broker._cluster.all_committed("shop") == {}
     assert attempts[:3] == [1, 2, 3]
     assert handled == [0, *range(2, total)]
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from threading import Timer
 from typing import Any
 
 import pytest
@@ -15,8 +18,10 @@ from confluent_kafka.cimpl import NewTopic
 
 import microos
 from microos import blocking
+from microos.event._kafka.producer import PROMPT_REJECTION
 from microos.settings._kafka_url import parse_url
-from tests.support.processes import eventually
+from tests.support.processes import eventually, suspend
+from tests.support.servers.kafka import KafkaServer
 
 pytestmark = pytest.mark.slow
 
@@ -31,17 +36,21 @@ class Kafka:
         self.url = url + "&partitions=1"
         parsed = parse_url(url)
         self.prefix = parsed.prefix
-        self._options: dict[str, Any] = {"bootstrap.servers": parsed.options["bootstrap.servers"]}
+        self._options: dict[str, Any] = {
+            "bootstrap.servers": parsed.options["bootstrap.servers"],
+            "log_level": 0,
+        }
         self.admin = AdminClient(self._options)
 
-    def open(self, *services: microos.Service, **settings: Any) -> blocking.Node:
+    @contextmanager
+    def open(self, *services: microos.Service, **settings: Any) -> Iterator[blocking.Node]:
         options = microos.Settings.local(event={"backend": self.url}, **settings)
-        node = blocking.open(*services, settings=options)
-        node.wait_ready(PATIENCE)
-        return node
+        with blocking.open(*services, settings=options) as node:
+            node.wait_ready(PATIENCE)
+            yield node
 
-    def create(self, topic: str) -> None:
-        wait(self.admin.create_topics([NewTopic(self.prefix + topic, 1, 1)]))
+    def create(self, topic: str, config: dict[str, str] | None = None) -> None:
+        wait(self.admin.create_topics([NewTopic(self.prefix + topic, 1, 1, config=config or {})]))
 
     def delete(self, topic: str) -> None:
         wait(self.admin.delete_topics([self.prefix + topic]))
@@ -106,6 +115,33 @@ def test_a_retry_reaches_its_group_without_a_write_to_the_topic(server: Kafka) -
 
         mailer.wait_for(1)
         assert len(node.events.search(TOPIC)) == 1
+
+
+def test_a_dead_letter_whose_copy_is_rejected_is_still_listed(server: Kafka) -> None:
+    mailer = Mailer(attempts=1)
+    mailer.is_broken = True
+    server.create(f"{TOPIC}.dlq", {"max.message.bytes": "100"})
+    with server.open(mailer.service) as node:
+        server.produce(TOPIC, 1)
+        eventually(lambda: node.events.dead_letters("mail"), "it is listed", timeout=PATIENCE)
+
+
+def test_a_rejection_is_uncertain_if_there_was_time_for_a_resend(
+    server: Kafka, kafka_server: KafkaServer
+) -> None:
+    server.create(TOPIC, {"max.message.bytes": "1000"})
+    with server.open() as node:
+        topic = node.events.topic(TOPIC)
+        topic.publish("small", timeout=PATIENCE)
+        with pytest.raises(microos.LimitError):
+            topic.publish("large" * 1000, timeout=PATIENCE)
+        topic.publish("small", timeout=PATIENCE)  # After a failure, this looks the topic up again.
+
+        process = kafka_server.process
+        suspend(process.pid)
+        Timer(PROMPT_REJECTION + 0.5, process.send_signal, [signal.SIGCONT]).start()
+        with pytest.raises(microos.UncertainError, match="too large"):
+            topic.publish("large" * 1000, timeout=PATIENCE)
 
 
 def test_a_topic_that_is_recreated_under_its_readers_is_read_from_its_start(server: Kafka) -> None:
@@ -220,7 +256,8 @@ def test_a_second_cluster_stands_by_until_it_adopts_the_group(
 
 def test_a_cluster_without_data_directories_keeps_a_group_while_it_consumes(server: Kafka) -> None:
     first, second = Mailer(), Mailer()
-    with server.open(first.service) as running:
+    with ExitStack() as running:
+        running.enter_context(server.open(first.service))
         server.produce(TOPIC, 1)
         first.wait_for(1)
         with server.open(second.service) as node:
@@ -272,5 +309,5 @@ def test_doctor_names_a_session_timeout_that_the_brokers_reject(server: Kafka) -
 )
 def test_an_option_that_cannot_work_is_rejected_at_startup(server: Kafka, option: str) -> None:
     server.url += f"&{option}"
-    with pytest.raises(microos.SettingsError, match=option.partition("=")[0]):
-        server.open()
+    with pytest.raises(microos.SettingsError, match=option.partition("=")[0]), server.open():
+        pass
