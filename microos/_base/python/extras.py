@@ -30,7 +30,7 @@ REQUIREMENTS = {
         "cloudevents>=2.2",
     ],
     "httpx": ["httpx>=0.27"],
-    "kafka": ["confluent-kafka>=2.6"],
+    "kafka": ["confluent-kafka>=2.10"],
     "limits": ["limits>=5"],
     "memcached": ["pymemcache>=4"],
     "mysql": ["pymysql>=1.2.4", "sqlalchemy>=2.0.41"],

@@ -333,6 +333,7 @@ WITH_OWN_TESTS = {
     *("task show", "task cancel", "task retry", "task delete"),  # These need a task.
     *("peering export", "peering add", "peering remove"),  # These need a second cluster.
     "kv move",  # Needs an external engine.
+    "event adopt-group",  # Needs Kafka.
     "event delete-group",  # Needs a group without consumers.
     *("event tail", "kv watch", "subscribe"),  # These run until Ctrl-C.
     *("account recover", "console"),  # These need a secret or HTTP.

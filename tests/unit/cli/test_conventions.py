@@ -45,6 +45,7 @@ DESTRUCTIVE = {
     *("leave", "restore", "ring force-remove", "policy remove", "unlock"),
     *("account delete", "account recover", "token revoke", "config delete", "kv delete"),
     *("db delete", "db deregister", "event delete-group", "event retention", "event skip"),
+    "event adopt-group",
     *("event discard", "task cancel", "task delete", "task bulk", "kv move", "forget events"),
     *("deregister", "peering remove"),
 }

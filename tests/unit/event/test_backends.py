@@ -316,11 +316,9 @@ async def resolve_failures(nodes: Sequence[Node], refunds: Refunds) -> None:
 
     # A dead letter that fails again gets a new ID, which a repeated request doesn't affect.
     retries = [partial(events.retry_one, "hasty", letters[2].id) for events in (ann, bob)]
-    if is_partitioned(nodes[0]):  # Concurrent retries might both be delivered.
-        assert [await retry() for retry in retries] == [True, False]
-    else:
-        assert await concurrently(*retries) == [False, True]
-    await settle((0, 0, 2), (3, 1, 1))
+    assert await concurrently(*retries) == [False, True]
+    # Without Kafka, the other group has to pass over the retry, which waits behind its failing key.
+    await settle((0, 0, 2), (2 if is_partitioned(nodes[0]) else 3, 1, 1))
     assert not await ann.skip("hasty", letters[2].id)
 
     refunds.broken.clear()
