@@ -22,6 +22,7 @@ import os
 import re
 import threading
 from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -243,6 +244,8 @@ class SearchEngineBackend:
             elif alias != name and alias not in index["aliases"]:
                 continue  # This is a copy of the table, such as a backup.
 
+            _require_source(name, index)
+
             # An operator may have changed a setting, and format 6 left them to the templates.
             settings = index["settings"]
             if any(settings.get(key, ours).lower() != ours for key, ours in SETTINGS.items()):
@@ -256,11 +259,13 @@ class SearchEngineBackend:
         properties = {**ROW, **{name: TYPES[kind] for name, kind in fields.items()}}
         meta = {"table": table, "marks_fields": True}
         self._create(alias, {"_meta": meta, "properties": properties})
-        if _table_of(self._describe(alias)) != table:
+        index = self._describe(alias)
+        if _table_of(index) != table:
             raise RejectedError(
                 f"table {table!r}: the index {alias!r} already exists, but microos didn't create "
                 "it; choose another name for the table, or another path in the database's URL"
             )
+        _require_source(f"{alias}.1", index)
 
         self._client.indices.put_mapping(index=alias, body={"properties": properties})
         stored = _fields_of(self._describe(alias))
@@ -501,6 +506,20 @@ def _table_of(index: Any) -> str | None:
     table = mappings.get("_meta", {}).get("table")
     has_rows = ROW.keys() <= mappings.get("properties", {}).keys()
     return table if has_rows and isinstance(table, str) else None
+
+
+def _require_source(name: str, index: Any) -> None:
+    """Raise `RejectedError` if an index would accept rows, but not store all of their parts."""
+    # Elasticsearch adds a template's filters to ours, so we can't override them.
+    source = index["mappings"].get("_source", {})
+    for field in (*ROW, "_token"):
+        is_included = any(fnmatchcase(field, each) for each in source.get("includes") or ["*"])
+        is_excluded = any(fnmatchcase(field, each) for each in source.get("excludes", ()))
+        if is_excluded or not is_included:
+            raise RejectedError(
+                f"the index {name!r} can't store records, because its `_source` mapping omits "
+                f"{field!r}; remove that filter from the index template, and delete the index"
+            )
 
 
 def _fields_of(index: Any) -> dict[str, FieldKind]:

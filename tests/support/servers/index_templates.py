@@ -29,15 +29,8 @@ def install_log_template(server: str, name: str) -> str:
         "default_pipeline": "logs",
         "final_pipeline": "logs",
     }
-    if server.startswith("opensearch"):
-        settings["replication.type"] = "SEGMENT"
-    else:
-        settings["mapping.ignore_above"] = 2
-    mappings = {
+    mappings: dict[str, object] = {
         "dynamic": "strict",
-        "_source": {"excludes": ["_data"]},
-        # Elasticsearch refuses to override this one, with an error that names it.
-        "_routing": {"required": server.startswith("opensearch")},
         "properties": {
             "@timestamp": {"type": "date"},
             "message": {"type": "text"},
@@ -46,6 +39,12 @@ def install_log_template(server: str, name: str) -> str:
             "user": {"type": "text"},  # The tests have a field with this name.
         },
     }
+    if server.startswith("opensearch"):
+        settings["replication.type"] = "SEGMENT"
+        # These can't be overridden on Elasticsearch, where they are rejected instead.
+        mappings |= {"_source": {"excludes": ["_data"]}, "_routing": {"required": True}}
+    else:
+        settings["mapping.ignore_above"] = 2
     template = {"settings": settings, "mappings": mappings}
     body = {"index_patterns": [f"{name}-*"], "template": template}
     rest(server, "PUT", f"/_index_template/{name}", body)

@@ -34,6 +34,7 @@ from microos.errors import (
     UncertainError,
 )
 from tests.support.servers.databases import running
+from tests.support.servers.index_templates import install_log_template
 
 THREADS = 4
 
@@ -96,16 +97,17 @@ def real(server: Callable[[], AbstractContextManager[str]], *more: pytest.MarkDe
     return pytest.param(server, marks=marks)
 
 
-def shared(name: str) -> Any:
+def shared(name: str, variant: str = "") -> Any:
     """Use the session-wide server, because JVM-based servers are slow to start."""
     marks = (pytest.mark.srv, pytest.mark.java, pytest.mark.xdist_group(name))
-    return pytest.param(name, marks=marks, id=name)
+    return pytest.param(name + variant, marks=marks, id=name + variant)
 
 
 SERVERS = [
     *(sqlite, memory, third_party, real(postgresql, pytest.mark.gate), real(mariadb)),
     *(real(unusual_postgresql), real(unusual_mariadb)),
     *(shared("cassandra"), shared("opensearch"), shared("elasticsearch")),
+    *(shared("opensearch", "+template"), shared("elasticsearch", "+template")),
 ]
 
 UNSORTED = ("CassandraBackend",)
@@ -116,7 +118,9 @@ UNSORTED = ("CassandraBackend",)
 def database(request: pytest.FixtureRequest) -> Iterator[Database]:
     server = request.param
     if isinstance(server, str):
-        server = partial(nullcontext, request.getfixturevalue(server))
+        name, _, variant = server.partition("+")
+        url = request.getfixturevalue(name)
+        server = partial(nullcontext, install_log_template(url, "logs") if variant else url)
     with server() as url:
         backend = open_backend(url, THREADS)
         assert backend.identify("first") == backend.identify("second") == "first"

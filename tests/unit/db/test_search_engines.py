@@ -101,6 +101,17 @@ def test_a_template_adds_no_fields_and_takes_no_durability(
         database.read(TableDefinition("orders", {"message": "text"}), "a")
 
 
+def test_an_index_that_would_discard_the_records_is_rejected(elasticsearch: str, name: str) -> None:
+    template = {"mappings": {"_source": {"excludes": ["_d*"]}}}
+    body = {"index_patterns": [f"{name}-orders*"], "template": template}
+    rest(elasticsearch, "PUT", f"/_index_template/{name}", body)
+    database = Database("shop", open_backend(f"{elasticsearch}/{name}", 1), time.time)
+
+    for _ in ("creates the index", "finds it"):
+        with pytest.raises(RejectedError, match="`_source` mapping omits '_data'"):
+            put(database, "a")
+
+
 def test_an_index_of_format_6_is_freed_from_its_template(
     server: str, name: str, database: Database
 ) -> None:
