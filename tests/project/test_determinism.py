@@ -83,6 +83,7 @@ EXEMPT = {
     "kv/_engines/postgresql.py": ("*", "clients of real servers"),
     "kv/_engines/postgresql_connections.py": ("*", "clients of real servers"),
     "kv/_engines/memcached.py": ("*", "clients of real servers"),
+    "kv/_engines/primaries.py": ("*", "clients of real servers"),
     "db/_backend.py": ("*", "the type of times; it reads no clock"),
     "db/_fields.py": ("*", "converts times; it reads no clock"),
     "db/_cassandra.py": ("*", "real servers"),

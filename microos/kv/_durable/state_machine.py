@@ -21,7 +21,7 @@ Invariants:
 - A key is *contended* for a while after an update of it has lost a race. Its increments are then
   turned away, and its updates queue for their turns (`store.py`). An increment can't conflict,
   so a busy counter would otherwise starve every `update` and `expire` of that key.
-- A bucket is *sealed* during a move, and after one to an engine. A node checks a
+- A bucket is sealed during a move, and after one to an engine. A node checks a
   bucket's location before it submits a write, which could otherwise arrive after the move.
 
 Threads: node only.

@@ -2,7 +2,7 @@
 
 An address says nothing about the data behind it. Nodes may reach one server under different URLs,
 and one URL may lead to another server, or to the same one after it has lost its keys. So a bucket
-has a *marker* among those keys, which a dump or a replica takes along. The cluster records the
+has a marker among those keys, which a dump or a replica takes along. The cluster records the
 marker's version (`DurableNames`), which is never reused, and every operation on the bucket requires
 that version in its own round trip (`client.py`).
 
