@@ -355,7 +355,7 @@ def _attach_to_process(node: Node, plan: NodePlan) -> None:
     """Set up what only a real process has, as opposed to a simulated one."""
     features_of(node).kernel.members.health.set_process(plan.process)
     features_of(node).task_store.is_stray = plan.is_stray
-    features_of(node).application_finder.is_application = plan.is_application
+    features_of(node).outbox_owners.application.is_application = plan.is_application
     is_first_node_of_process = not current.nodes
     if is_first_node_of_process:
         _identify_process(node, plan.services)

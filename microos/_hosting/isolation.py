@@ -1,11 +1,11 @@
 """Keeps the nodes that a test opens out of the cluster of an application that is running.
 
 A developer's shell exports MICROOS_DATA_DIR, and the project has a `microos.toml`, so a test that
-starts the application would join the development server, or production. In a process that is
-running tests, a setting that leads to a cluster is therefore ignored if its value was inherited.
-Whatever the test sets up itself still applies: arguments, variables, files and subprocesses. A node
-that is left without a data directory accepts tasks and other durable work all the same, unless
-`kv.require_data_dir` is set.
+starts the application would join the development server, or production, or overwrite its keys on an
+external engine. In a process that is running tests, a setting that leads to a cluster or an engine
+is therefore ignored if its value was inherited. Whatever the test sets up itself still applies:
+arguments, variables, files and subprocesses. A node that is left without a data directory accepts
+tasks and other durable work all the same, unless `kv.require_data_dir` is set.
 
 The environment is left as it is, and so are the servers that a test starts as subprocesses.
 """
@@ -35,6 +35,9 @@ LEADS_TO_A_CLUSTER = (
     *("client", "bootstrap", "bootstrap_expect", "bind", "advertise"),
 )
 
+LEADS_TO_AN_ENGINE = ("kv.backend", "event.backend")
+
+_BACKENDS = "kv.backends"
 _REQUIRE_DATA_DIR = "kv.require_data_dir"
 
 _TYPES = setting_types(Settings)
@@ -50,7 +53,10 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
     if run is None:
         return settings
 
-    inherited = _inherited(settings, run)
+    # Values are compared, because the application may have loaded its settings on import, before
+    # any test was running.
+    at_start = _values_at_start(run)
+    inherited = [name for name, value in at_start if value == get_field(settings, name)]
     ignored = {name for name in LEADS_TO_A_CLUSTER if name in inherited and name not in keep}
 
     # A path may lead to the application without being inherited, for example if it is written in
@@ -64,6 +70,14 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
     defaults = Settings()
     changes: dict[str, Any] = {name: getattr(defaults, name) for name in sorted(ignored)}
 
+    # A test may add a bucket of its own to `kv.backends`, so its items are judged one by one.
+    theirs = [item for name, items in at_start if name == _BACKENDS for item in items]
+    changes["kv"] = {"backends": tuple(each for each in settings.kv.backends if each not in theirs)}
+    for name in LEADS_TO_AN_ENGINE:
+        if name in inherited:
+            section, field = name.split(".")
+            changes.setdefault(section, {})[field] = ""
+
     # Nothing that a test stores has to outlive it, so it needs no data directory unless it says so.
     # The application's own requirement doesn't count if we have taken its directory away.
     is_unset = settings.kv.require_data_dir is None
@@ -72,7 +86,7 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
     else:
         is_waived = is_unset and settings.data_dir is None
     if is_waived:
-        changes["kv"] = {"require_data_dir": False}
+        changes["kv"]["require_data_dir"] = False
     if "seeds" in ignored:
         changes["raft"] = {"observer": False}  # An observer can't create a cluster of its own.
     return settings.replace(**changes)
@@ -88,25 +102,20 @@ def is_part_of(run: RunOrigin, pid: int) -> bool:
     return True
 
 
-def _inherited(settings: Settings, run: RunOrigin) -> list[str]:
-    """Return the settings that have the value with which this process was started.
-
-    Values are compared, because the application may have loaded its settings on import, before any
-    test was running.
-    """
+def _values_at_start(run: RunOrigin) -> list[tuple[str, Any]]:
+    """Return the relevant settings with which this process was started, from each source."""
     errors: list[str] = []  # `Settings.load` reports them.
     sources = [read_environment(run.environment, _TYPES)]
     if os.path.isfile(DEFAULT_FILE) and DEFAULT_FILE.stat().st_mtime < run.time:
         sources.append(read_file(None, errors))
-    inherited = []
+    values = []
     for source in sources:
-        for name in (*LEADS_TO_A_CLUSTER, _REQUIRE_DATA_DIR):
+        for name in (*LEADS_TO_A_CLUSTER, *LEADS_TO_AN_ENGINE, _BACKENDS, _REQUIRE_DATA_DIR):
             if name not in source:
                 continue
             with suppress(FieldValidationError):
-                if convert_field(name, _TYPES[name], source[name]) == get_field(settings, name):
-                    inherited.append(name)
-    return inherited
+                values.append((name, convert_field(name, _TYPES[name], source[name])))
+    return values
 
 
 def _users_of(directory: Path) -> set[int]:

@@ -24,6 +24,7 @@ from microos.config._resolver import ConfigResolver
 from microos.config._value import DeclaredValues
 from microos.db._application import ApplicationFinder
 from microos.db._databases import Databases
+from microos.db._outbox_owners import OutboxOwners
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
@@ -95,7 +96,7 @@ class Features:
     auth: Auth
     config: Config
     db: Databases
-    application_finder: ApplicationFinder
+    outbox_owners: OutboxOwners
     discovery: Discovery
     events: Events
     history: History
@@ -237,7 +238,7 @@ def build_features(
     peering = Peerings(kernel, auth_driver, catalog, routing, event_parts)
 
     # Tables in external databases.
-    application_finder = ApplicationFinder(kernel)
+    outbox_owners = OutboxOwners(kernel, ApplicationFinder(kernel))
     db = Databases(
         kernel,
         discovery,
@@ -247,7 +248,7 @@ def build_features(
         event_parts.writer,
         task_store,
         leader_tasks,
-        application_finder,
+        outbox_owners,
         primaries,
         offer=host.serve_builtin,
     )
@@ -273,6 +274,7 @@ def build_features(
         kv,
         event_parts.log,
         declared_values,
+        outbox_owners.problems,
     )
     sources = HealthSources(
         kernel=kernel,
@@ -300,7 +302,7 @@ def build_features(
         auth=auth,
         config=config,
         db=db,
-        application_finder=application_finder,
+        outbox_owners=outbox_owners,
         discovery=discovery,
         events=events,
         history=history,

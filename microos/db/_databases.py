@@ -25,8 +25,8 @@ from microos._base.security.access import acting_as, actor
 from microos._kernel.execution.handle import Handle, any_thread, in_caller, in_node
 from microos._kernel.kernel import Kernel
 from microos.config._config import Config
-from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, url_text
+from microos.db._outbox_owners import OutboxOwners
 from microos.db._outbox_tasks import WaitingTasks
 from microos.db._session_outbox import Outbox
 from microos.db._table import Table
@@ -130,7 +130,7 @@ class Databases(Handle):
         writer: EventWriter,
         tasks: TaskStore,
         leader_tasks: LeaderTasks,
-        application: ApplicationFinder,
+        owners: OutboxOwners,
         primaries: Primaries,
         *,
         offer: Callable[[Service], None],
@@ -148,7 +148,7 @@ class Databases(Handle):
         self._tasks = tasks
         self._primaries = primaries
         self._leader_tasks = leader_tasks
-        self._application = application
+        self._owners = owners
 
         self._reserved_names: set[str] = set()
         """The names of the databases that this node serves, or is about to."""
@@ -280,7 +280,7 @@ class Databases(Handle):
             url=url,
             threads=threads,
         )
-        service = build_database_service(database, self._event_writer, self._application)
+        service = build_database_service(database, self._event_writer, self._owners)
 
         try:
             await database.start()
@@ -328,9 +328,10 @@ class Databases(Handle):
 
         Call this once in each process. The instances of a service elect one relay for the table,
         which runs until its node closes. Unlike `serve`, this doesn't expose the database to the
-        cluster, and it never changes the schema. Cancelling it has no side effects.
+        cluster, and it never alters your tables. Cancelling it has no side effects.
 
-        A script without services can always add rows, but only relays in an application's cluster.
+        Any process can add rows, but only the cluster that owns the table relays them. The first
+        application with data directories becomes the owner, and `microos db adopt` changes that.
 
         Args:
             sqlalchemy_engine: Your `Engine` or `AsyncEngine`, or its URL. microos opens three
@@ -349,7 +350,7 @@ class Databases(Handle):
 
         # The relay is elected with a lock, under this node's own identity. Check now that the node
         # may take it, so that the caller learns of a denial.
-        relay = store.leader_task(self._event_writer, self._tasks, self._application)
+        relay = store.leader_task(self._event_writer, self._tasks)
         with acting_as(None):
             kernel.access.require("lock.write", relay.election)
         try:
@@ -363,7 +364,7 @@ class Databases(Handle):
     async def _unverified_outbox(self, url: Any, table: Any, *, relays: bool) -> Outbox:
         """Like `outbox`, but without a query, which might wait for the caller's own transaction."""
         store = await self._create_outbox_store(url, table)
-        relay = store.leader_task(self._event_writer, self._tasks, self._application)
+        relay = store.leader_task(self._event_writer, self._tasks)
         return self._add_outbox(store, table, relay if relays else None)
 
     def _add_outbox(self, store: Any, table: Any, relay: LeaderTask | None) -> Outbox:
@@ -375,11 +376,12 @@ class Databases(Handle):
 
         outbox = Outbox(self._events, self._tasks, table, kernel.runtime.entropy)
         self._outboxes[store.name] = outbox
-        self._tasks.outboxes.add(WaitingTasks(store, self._tasks, self._application))
+        self._tasks.outboxes.add(WaitingTasks(store, self._tasks))
         self._close_with_node(store)
         if relay is None:
             return outbox
 
+        self._owners.offer(store.name, store)
         # Monitor the database server like any other external engine.
         kernel.engines.add(f"outbox {table.fullname}", store.url, store.ping)
         # The relay runs once this node is elected. A service's leader task would be paired with a
@@ -393,7 +395,7 @@ class Databases(Handle):
         in_thread = self._kernel.runtime.work
         module = await in_thread(partial(import_module, "microos.db._outbox_table"))
         return await in_thread(
-            partial(module.ApplicationOutbox, self._kernel, sqlalchemy_engine, table)
+            partial(module.ApplicationOutbox, self._owners, sqlalchemy_engine, table)
         )
 
     @any_thread

@@ -6,7 +6,8 @@
 
 One relay serves two kinds of outbox: the table `microos_outbox` of a served database, which is
 defined here, and a table in the application's own schema (`db/_outbox_table.py`). The latter can
-also hold tasks (`db/_outbox_tasks.py`).
+also hold tasks (`db/_outbox_tasks.py`). Only the cluster that owns a table relays it
+(`db/_outbox_owners.py`).
 
 The relay keeps no cursor. Each poll reads the oldest remaining rows in a single query, so a row
 that commits late is simply found later, and a row is never seen without the rows that were
@@ -21,6 +22,8 @@ validates and authorizes each event again.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -32,11 +35,22 @@ from microos._base.encoding.hashing import u64
 from microos._base.timing.clock import Clock
 from microos.db._backend import MUST_NOT_EXIST, NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
 from microos.db._messages import TableDefinition
-from microos.errors import MicroosError, RejectedError, RemoteProtocolError, UncertainError
+from microos.db._outbox_owners import OutboxOwners, OutboxOwnership
+from microos.errors import (
+    ConflictError,
+    MicroosError,
+    RejectedError,
+    RemoteProtocolError,
+    UncertainError,
+)
 from microos.event._record import EventRecord, decode_record
 from microos.event._writer import TIMEOUT, EventWriter
 
 SCHEMA = TableDefinition("microos_outbox", {"topic": "text"})
+
+OWNER_SCHEMA = TableDefinition("microos_outbox_owner", {})
+OWNER_ID = "cluster"
+"""The table's only record, whose value is the ID of the cluster that owns the outbox."""
 
 POLL_INTERVAL = 0.2
 """Seconds between polls for new events."""
@@ -187,6 +201,10 @@ class _StoredEvent(msgspec.Struct, frozen=True):
     record: bytes
 
 
+class _Owner(msgspec.Struct, frozen=True):
+    id: str
+
+
 def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterator[RowWrite]:
     """Yield the outbox writes to commit together with a record."""
     record_hash = u64(f"{table}/{row.id}".encode())
@@ -200,16 +218,38 @@ def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterato
 
 
 class ServedOutbox:
-    """The `OutboxStore` of a served database, whose first write with events creates the table.
+    """The `OutboxStore` and `OwnerRecord` of a served database, created by its first event.
 
     Args:
         use: Calls a function with the `Database`.
+        name: The name of the database.
     """
 
     is_for_callers = True
 
-    def __init__(self, use: Callable[[Callable[[Any], Any]], Awaitable[Any]]) -> None:
+    def __init__(
+        self, use: Callable[[Callable[[Any], Any]], Awaitable[Any]], owners: OutboxOwners, name: str
+    ) -> None:
         self._use = use
+        self._ownership = OutboxOwnership(owners, self, name, f"{name}.{SCHEMA.name}")
+
+    async def run(self, writer: EventWriter, clock: Clock, *, is_in_memory: bool) -> None:
+        """Wait until this cluster may relay the table, and then do so. This raises like `relay`."""
+        self._ownership.is_in_memory = is_in_memory
+        await self._ownership.wait()
+        await self._ownership.while_owner(partial(relay, self, writer, clock))
+
+    async def read_owner(self) -> str:
+        """See `OwnerRecord`."""
+        row = await self._use(lambda database: database.read(OWNER_SCHEMA, OWNER_ID))
+        return "" if row is None else msgspec.json.decode(row.data, type=_Owner).id
+
+    async def write_owner(self, cluster_id: str, *, replaces: bool) -> None:
+        """See `OwnerRecord`."""
+        data = msgspec.json.encode(_Owner(cluster_id)).decode()
+        mode = "put" if replaces else "create"
+        with suppress(ConflictError):
+            await self._use(lambda db: db.write(OWNER_SCHEMA, OWNER_ID, data, mode, None, None))
 
     @staticmethod
     def topic_value(topic: str) -> str:
@@ -232,6 +272,8 @@ class ServedOutbox:
         conditions = tuple(FieldCondition("topic", "ne", topic) for topic in skipped)
         query = RowQuery(now=0, conditions=conditions, limit=limits.DB_PAGE_MAX)
         rows = await self._use(lambda database: database.select(SCHEMA, query))
+        if rows:
+            await self._ownership.require()
         oldest = []
         for row in rows:
             try:
@@ -243,5 +285,6 @@ class ServedOutbox:
 
     async def remove(self, rows: Sequence[OutboxRow]) -> None:
         """See `OutboxStore`."""
+        await self._ownership.require()
         ids = [row.id for row in rows]
         await self._use(lambda database: database.backend.remove(SCHEMA.name, ids))

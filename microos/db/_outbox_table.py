@@ -12,16 +12,14 @@ from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar
 
-import trio
-
 from microos._base import limits
 from microos._base.concurrency.callbacks import in_context
 from microos._base.encoding.hashing import xxh3
 from microos._kernel.execution.portal.activity import activity_context
-from microos._kernel.kernel import Kernel
-from microos.db._application import ApplicationFinder
+from microos.db import _outbox_owner_view as owner_view
 from microos.db._errors import translate
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
+from microos.db._outbox_owners import OutboxOwners, OutboxOwnership
 from microos.db._outbox_tasks import ALL_TASKS, BAND_WIDTH, ID_PREFIX_LENGTH, TaskRelay, id_prefix
 from microos.db._session_outbox import topic_hash
 from microos.db._sql_connections import SQLConnections, sa
@@ -51,7 +49,7 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
     """Add the outbox table to your SQLAlchemy metadata, and return it for `Databases.outbox`.
 
     microos never creates this table. Alembic's autogenerate and `metadata.create_all` pick it up
-    like any of your own.
+    like any of your own. The cluster that relays it records its ID in the view `NAME_owner`.
 
     Args:
         metadata: Your application's metadata, such as `Base.metadata` or `SQLModel.metadata`.
@@ -66,7 +64,7 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
     if not isinstance(metadata, sa.MetaData):
         raise TypeError(f"metadata must be a MetaData, such as Base.metadata, got {metadata!r}")
     large = import_module("sqlalchemy.dialects.mysql").MEDIUMBLOB()  # A BLOB holds only 64 KiB.
-    return sa.Table(
+    table = sa.Table(
         name,
         metadata,
         # SQLite only auto-increments a column whose type is exactly INTEGER.
@@ -82,6 +80,8 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
         # A handle finds its task's rows by how their IDs start. Older tables lack this index.
         _partial_index(f"ix_{name}_ids", IS_TASK, "id"),
     )
+    sa.event.listen(table, "after_drop", owner_view.drop_view)
+    return table
 
 
 def _partial_index(name: str, condition: str, *columns: str) -> sa.Index:
@@ -90,8 +90,22 @@ def _partial_index(name: str, condition: str, *columns: str) -> sa.Index:
     return sa.Index(sa.schema.conv(name), *columns, postgresql_where=where, sqlite_where=where)
 
 
+def _range_around(prefix: str, sorts_digits_as_numbers: bool) -> str:
+    """Return a condition that includes every task whose hexadecimal ID starts with `prefix`.
+
+    The index follows the column's collation, in which several characters may sort as one: "aa"
+    comes after "z" in Danish, "dd" and "ff" are letters in Welsh, and ICU can compare digits as
+    numbers. So the range only goes by the part of the prefix that can't combine with what follows.
+    """
+    stem = prefix.rstrip("adf0123456789" if sorts_digits_as_numbers else "adf")
+    if not stem:
+        return IS_TASK
+    successor = "b" if stem[-1] == "9" else chr(ord(stem[-1]) + 1)
+    return f"({IS_TASK} AND id > '{stem}' AND id < '{stem[:-1]}{successor}')"
+
+
 class ApplicationOutbox:
-    """The `OutboxStore` and `TaskOutbox` for a table in the application's database.
+    """The `OutboxStore`, `TaskOutbox` and `OwnerRecord` for a table in the application's database.
 
     Args:
         sqlalchemy_engine: The application's `Engine`, or just its URL. Only the URL is used.
@@ -99,7 +113,7 @@ class ApplicationOutbox:
 
     is_for_callers = False
 
-    def __init__(self, kernel: Kernel, sqlalchemy_engine: Any, table: sa.Table) -> None:
+    def __init__(self, owners: OutboxOwners, sqlalchemy_engine: Any, table: sa.Table) -> None:
         url = getattr(sqlalchemy_engine, "url", sqlalchemy_engine)
         if not isinstance(url, str | sa.URL):
             raise TypeError(
@@ -108,8 +122,8 @@ class ApplicationOutbox:
         if not isinstance(table, sa.Table):
             raise TypeError(f"table must come from outbox_table, got {type(table).__name__}")
 
-        self._kernel = kernel
-        self._clock = kernel.runtime.clock
+        self._kernel = owners.kernel
+        self._clock = self._kernel.runtime.clock
         self._table = table
         self.table_name = table.fullname
 
@@ -129,6 +143,11 @@ class ApplicationOutbox:
         """The URL for display, with its password masked."""
         self.name = f"outbox-{xxh3(self._location().encode()):016x}"
         """Identifies the table in the cluster, so that a service elects one relay for each."""
+        self.ownership = OutboxOwnership(
+            owners, self, self.name, f"{self.table_name} in {self.url}"
+        )
+        self._sorts_digits_as_numbers: bool | None = None
+        """A property of the collation of `id`, or None until the first lookup."""
 
     def _location(self) -> str:
         # If two URLs lead to one table, two relays merely publish duplicates. Two tables must never
@@ -138,33 +157,35 @@ class ApplicationOutbox:
         parts = (machine, url.username, url.host, url.port, url.database, self._table.fullname)
         return repr((*parts, sorted(url.query.items())))
 
-    def leader_task(
-        self, writer: EventWriter, tasks: TaskStore, application: ApplicationFinder
-    ) -> LeaderTask:
+    def leader_task(self, writer: EventWriter, tasks: TaskStore) -> LeaderTask:
         """Return the relay. A node that can't use the table leaves the election to the others."""
 
-        async def relay_both() -> None:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(TaskRelay(self, tasks).run)
-                await relay(self, writer, self._clock)
-
         def run() -> Awaitable[None]:
+            relay_events = partial(relay, self, writer, self._clock)
+            both = self.ownership.while_owner(TaskRelay(self, tasks).run, relay_events)
             # Don't inherit the identity or the trace of whoever opened the outbox.
-            return in_context(activity_context(), relay_both())
-
-        async def wait_until_able() -> None:
-            await application.wait(self.table_name)
-            await self._wait_until_usable()
+            return in_context(activity_context(), both)
 
         service = self._kernel.local.service
-        return LeaderTask(service, self.name, run, wait_until_able=wait_until_able)
+        return LeaderTask(service, self.name, run, wait_until_able=self._wait_until_able)
 
-    async def _wait_until_usable(self) -> None:
+    async def _wait_until_able(self) -> None:
         while True:
             try:
-                return await self._run(self._check_access)
+                await self._run(self._check_access)
+                return await self.ownership.wait()
             except MicroosError:  # The engine monitor reports the problem.
                 await self._clock.sleep(5 * POLL_INTERVAL)
+
+    async def read_owner(self) -> str:
+        """See `OwnerRecord`."""
+        read = partial(owner_view.read_owner, self._connections, self._table)
+        return await self._readers.run(partial(self._call, read, is_check=False))
+
+    async def write_owner(self, cluster_id: str, *, replaces: bool) -> None:
+        """See `OwnerRecord`."""
+        write = partial(owner_view.write_owner, self._connections, self._table)
+        await self._run(partial(write, cluster_id, replaces=replaces))
 
     async def verify(self) -> None:
         """Raise if the database responds, but the table's rows can't be read and deleted."""
@@ -188,10 +209,14 @@ class ApplicationOutbox:
 
     async def oldest(self, skipped: Collection[str]) -> Sequence[OutboxRow]:
         """See `OutboxStore`."""
-        return await self._run(partial(self._select, skipped, limits.DB_PAGE_MAX))
+        rows = await self._run(partial(self._select, skipped, limits.DB_PAGE_MAX))
+        if rows:
+            await self.ownership.require()
+        return rows
 
     async def remove(self, rows: Sequence[OutboxRow]) -> None:
         """See `OutboxStore`."""
+        await self.ownership.require()
         await self._run(partial(self._delete, rows))
 
     async def bands(self) -> list[int]:
@@ -213,6 +238,7 @@ class ApplicationOutbox:
 
     async def move(self, topics: Mapping[OutboxRow, int]) -> None:
         """See `TaskOutbox`."""
+        await self.ownership.require()
         await self._run(partial(self._update, topics))
 
     async def close(self) -> None:
@@ -246,6 +272,7 @@ class ApplicationOutbox:
         """Return where each task function's range of topics (its band) starts, oldest first."""
         columns = self._table.c
         first = self._task_query(columns.topic, columns.position).limit(1)
+        first = first.where(columns.topic < owner_view.OWNER_TOPIC)
         heads = []
         with self._connections.connect() as connection:
             # Leap from each band's first row to the next band's, whereas DISTINCT reads every row.
@@ -264,12 +291,17 @@ class ApplicationOutbox:
         prefixes = sorted(set(map(id_prefix, task_ids)))
         rows: list[OutboxRow] = []
         with self._connections.connect() as connection:
+            if self._sorts_digits_as_numbers is None:
+                # The union gives the literal the collation of the column.
+                ten = sa.select(columns.id).where(sa.false()).union_all(sa.select(sa.text("'10'")))
+                is_greater = connection.scalar(sa.select(ten.subquery().c.id > sa.text("'9'")))
+                self._sorts_digits_as_numbers = bool(is_greater)
             for start in range(0, len(prefixes), PREFIXES_PER_QUERY):
                 # The ranges let the database use the index of IDs, and SQLite only does so if each
                 # repeats its condition. The list is much faster if the table lacks that index. Our
                 # prefixes are hexadecimal, so they need no escaping.
                 chunk = prefixes[start : start + PREFIXES_PER_QUERY]
-                ranges = [f"({IS_TASK} AND id > '{each}' AND id < '{each}g')" for each in chunk]
+                ranges = [_range_around(each, self._sorts_digits_as_numbers) for each in chunk]
                 listed = ", ".join(f"'{each}'" for each in chunk)
                 condition = f"substr(id, 1, {ID_PREFIX_LENGTH}) IN ({listed})"
                 condition += f" AND ({' OR '.join(ranges)})"

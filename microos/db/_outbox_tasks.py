@@ -35,8 +35,8 @@ from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.writes.batches import in_batches
-from microos.db._application import ApplicationFinder
 from microos.db._outbox import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
+from microos.db._outbox_owners import OutboxOwnership
 from microos.errors import (
     MicroosError,
     NoMemberError,
@@ -169,6 +169,7 @@ class TaskOutbox(Protocol):
     """The table that a `TaskRelay` drains."""
 
     table_name: str
+    ownership: OutboxOwnership
 
     async def bands(self) -> list[int]:
         """Return the bands with tasks. The oldest is first, as the others may depend on it."""
@@ -192,12 +193,9 @@ class TaskOutbox(Protocol):
 class WaitingTasks:
     """The `TaskRows` of a table, through which handles reach the tasks in it."""
 
-    def __init__(
-        self, outbox: TaskOutbox, tasks: TaskStore, application: ApplicationFinder
-    ) -> None:
+    def __init__(self, outbox: TaskOutbox, tasks: TaskStore) -> None:
         self._outbox = outbox
         self._clock = tasks.kernel.runtime.clock
-        self._application = application
 
     async def find(self, tasks: Sequence[TaskReference]) -> list[WaitingTask]:
         wanted = set(tasks)
@@ -221,13 +219,8 @@ class WaitingTasks:
     async def remove(self, tasks: Sequence[WaitingTask]) -> None:
         await self._outbox.remove([task.row for task in tasks])
 
-    async def require_application(self) -> None:
-        if not await self._application.search():
-            raise NoMemberError(
-                f"cannot take a task out of the outbox {self._outbox.table_name!r}, because this "
-                "process hasn't joined the application's cluster; set MICROOS_DATA_DIR, "
-                "MICROOS_NODE or MICROOS_SEEDS as for your application"
-            )
+    async def require_ownership(self) -> None:
+        await self._outbox.ownership.require()
 
 
 class TaskRelay:
@@ -277,7 +270,7 @@ class TaskRelay:
         try:
             yield
         except MicroosError as error:
-            is_outage = isinstance(error, NoQuorumError | UncertainError)
+            is_outage = isinstance(error, NoMemberError | NoQuorumError | UncertainError)
             for band in bands:
                 self._pause(band)
                 if not is_outage:  # `microos doctor` already reports an outage while it lasts.
@@ -405,6 +398,7 @@ class TaskRelay:
 
     async def _enqueue(self, batch: dict[OutboxRow, OutboxTask]) -> int:
         """Enqueue rows with one commit, and return how many the queue has accepted."""
+        await self._outbox.ownership.require()
         now = self._clock.wall()
         requests = [_request_of(row, task, now) for row, task in batch.items()]
         result = await self._tasks.submit(requests, TIMEOUT)

@@ -31,7 +31,6 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.config._config import Config
 from microos.config._value import ConfigValue, update_unchecked
-from microos.db._application import ApplicationFinder
 from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._database import Database, WriteRequest
 from microos.db._errors import translate
@@ -46,7 +45,8 @@ from microos.db._messages import (
     WriteMode,
 )
 from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
-from microos.db._outbox import SCHEMA, ServedOutbox, relay
+from microos.db._outbox import ServedOutbox
+from microos.db._outbox_owners import OutboxOwners
 from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.discovery._discovery import Discovery
 from microos.errors import (
@@ -325,22 +325,20 @@ class ServedDatabase:
         """Return whether any node has called `announce_outbox`. This does no I/O."""
         return any("outbox" in each.labels for each in self._discovery.instances(self.service))
 
-    async def run_outbox(self, writer: EventWriter, application: ApplicationFinder) -> None:
+    async def run_outbox(self, writer: EventWriter, owners: OutboxOwners) -> None:
         """Relay the outbox. During a database outage, resign only if another node can take over.
 
         A failed leader task backs off for up to a minute, which would delay event publishing after
         the database recovers. The outage is already reported by the health check.
         """
         clock = self._kernel.runtime.clock
-        outbox = ServedOutbox(self.use)
+        outbox = ServedOutbox(self.use, owners, self.name)
+        owners.offer(self.name, outbox)
         while True:
             try:
                 await outbox.wait_until_created(self.is_outbox_announced, clock)
-                # The rows of an in-memory database end with this process in any case.
                 is_in_memory = self._database is not None and not self._database.backend.blocks
-                if not is_in_memory:
-                    await application.wait(f"{self.name}.{SCHEMA.name}")
-                await relay(outbox, writer, clock)
+                await outbox.run(writer, clock, is_in_memory=is_in_memory)
             except UnavailableError as error:
                 if error.reason != "connection_lost" or self._is_healthy_elsewhere():
                     raise
@@ -555,7 +553,7 @@ class _TableGuard:
 
 
 def build_database_service(
-    served: ServedDatabase, writer: EventWriter, application: ApplicationFinder
+    served: ServedDatabase, writer: EventWriter, owners: OutboxOwners
 ) -> Service:
     """Build the RPC service that table handles send their requests to.
 
@@ -629,6 +627,6 @@ def build_database_service(
 
     @service.leader_task
     async def outbox() -> None:
-        await served.run_outbox(writer, application)
+        await served.run_outbox(writer, owners)
 
     return service

@@ -340,6 +340,22 @@ def _describe_backends(node: NodeSnapshot) -> str:
     return " and ".join(sorted(choices)) or "no backend is set"
 
 
+def _check_outboxes(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report each table once, although every node that has opened it says the same."""
+    problems = {
+        each[0]: each for node in snapshot.nodes for each in node.symptoms.unrelayed_outboxes
+    }
+    for table, reason, advice in problems.values():
+        yield Finding(
+            "outbox_not_relayed",
+            "critical",
+            kind="cluster",
+            subject=table,
+            problem=f"this cluster doesn't relay the outbox {table}: {reason}",
+            advice=advice,
+        )
+
+
 def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for name in snapshot.unmoved_buckets:
         yield Finding(
@@ -843,6 +859,7 @@ NODE_RULES = (
     _check_engines,
     _check_backends,
     _check_unmoved_buckets,
+    _check_outboxes,
 )
 RISK_RULES = (
     _check_history,

@@ -6,7 +6,7 @@ health evaluator applies its rules to them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -179,6 +179,7 @@ class HealthReports:
         kv: Kv,
         events: EventLog | None,
         config_values: DeclaredValues,
+        unrelayed_outboxes: Callable[[], Sequence[tuple[str, str, str]]],
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
@@ -189,6 +190,7 @@ class HealthReports:
         self._kv = kv
         self._events = events
         self._config_values = config_values
+        self._unrelayed_outboxes = unrelayed_outboxes
         self._reachability = ReachabilityTester(kernel, routing)
 
         # Each query both serves its endpoint and asks it of the other nodes.
@@ -408,7 +410,12 @@ class HealthReports:
 
     async def _handle_symptoms(self, call: IncomingCall) -> bytes:
         symptoms = collect_symptoms(
-            self._kernel, self._routing, self._kv, self._events, self._config_values
+            self._kernel,
+            self._routing,
+            self._kv,
+            self._events,
+            self._config_values,
+            self._unrelayed_outboxes(),
         )
         # Asking a slow disk for its free space would make the whole node look unresponsive.
         is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT

@@ -6,7 +6,7 @@ Ages are sent instead of times, so that a report doesn't depend on the node's wa
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Annotated
@@ -95,13 +95,20 @@ class Symptoms(msgspec.Struct, frozen=True):
     """The services whose calls were recently refused, because several peerings import them."""
     has_lacked_data_dirs: bool = False
     """Whether the node has rejected a write because too few voters have data directories."""
+    unrelayed_outboxes: Annotated[tuple[tuple[str, str, str], ...], _Bounded] = ()
+    """Each outbox table whose rows the node leaves alone, with the reason and the advice."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
 
 
 def collect_symptoms(
-    kernel: Kernel, routing: Routing, kv: Kv, events: EventLog | None, config_values: DeclaredValues
+    kernel: Kernel,
+    routing: Routing,
+    kv: Kv,
+    events: EventLog | None,
+    config_values: DeclaredValues,
+    unrelayed_outboxes: Sequence[tuple[str, str, str]],
 ) -> Symptoms:
     """Return this node's symptoms, without any I/O."""
     clock = kernel.runtime.clock
@@ -136,6 +143,7 @@ def collect_symptoms(
         failovers=tuple(routing.failovers(clock.now() - FAILOVER_WINDOW)[:ITEMS_MAX]),
         ambiguous_services=tuple(ambiguous[:ITEMS_MAX]),
         has_lacked_data_dirs=kernel.log.has_lacked_data_dirs,
+        unrelayed_outboxes=tuple(unrelayed_outboxes[:ITEMS_MAX]),
     )
 
 

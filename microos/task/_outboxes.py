@@ -87,8 +87,8 @@ class TaskRows(Protocol):
     async def remove(self, tasks: Sequence[WaitingTask]) -> None:
         """Delete rows that the queue has accepted."""
 
-    async def require_application(self) -> None:
-        """Raise if this node's cluster isn't the application's, so that it would lose the tasks."""
+    async def require_ownership(self) -> None:
+        """Raise unless this node's cluster may take tasks out of the table."""
 
 
 class Outboxes:
@@ -191,9 +191,11 @@ class Outboxes:
         retries = 0
         while True:
             rows = await self.find(tasks, deadline)
+            for table in self._tables:
+                if any(row.outbox is table for row in rows):
+                    await table.require_ownership()
             operations: list[TaskOperation] = []
             for row in rows:
-                await row.outbox.require_application()
                 # Like the relay, we act for this node. Whoever can write to the table may have
                 # forged the row.
                 with acting_as(None):

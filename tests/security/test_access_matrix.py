@@ -441,7 +441,7 @@ SCOPE_ONLY = """
     dashboard.changes dashboard.service_map dashboard.findings dashboard.application_metrics kv.move
     dashboard.services dashboard.service dashboard.nodes dashboard.raft traefik contracts
     forget.service forget.node forget.history forget.events prometheus.targets register deregister
-    event.adopt_group
+    event.adopt_group db.adopt
     peering.export peering.add peering.remove peering.list
 """.split()  # noqa: SIM905
 """Admin operations that return no application data. Only their scope and their rule are checked."""

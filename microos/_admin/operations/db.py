@@ -21,6 +21,7 @@ from microos._admin.output import if_empty, json_text, table, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
 from microos._admin.registry import GROUPS, AdminCaller, http_operation, operation
 from microos._base import limits
+from microos._node.internals import features_of
 from microos.errors import MicroosError
 
 if TYPE_CHECKING:
@@ -67,6 +68,10 @@ class RecordDeleted(Struct):
 class DatabaseDeregistered(Struct):
     database: str
     table: str = ""
+
+
+class OutboxAdopted(Struct):
+    outbox: str
 
 
 @operation("db", scope="microos:db:read", command=None, show=table("database kind node health"))
@@ -267,6 +272,28 @@ async def deregister(
     with suppress(MicroosError):  # It isn't listed, or else `doctor` says how to forget it.
         await node.monitor.forget_service(f"db.{database}", timeout=timeout)
     return DatabaseDeregistered(database)
+
+
+@operation(
+    "db.adopt",
+    scope="microos:db:write",
+    confirm="this cluster will take the rows of the outbox {outbox} from its current owner",
+    show="outbox {outbox} adopted",
+)
+async def adopt(
+    node: Node,
+    outbox: Annotated[str, Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH)],
+    *,
+    timeout: float,
+) -> OutboxAdopted:
+    """Make this cluster the one that relays an outbox table.
+
+    The previous owner stops relaying the table, and this cluster gets all of its rows, including
+    those that are already waiting. `microos doctor` gives the name OUTBOX. A process that has
+    opened the table must be running.
+    """
+    await features_of(node).outbox_owners.adopt(outbox, timeout)
+    return OutboxAdopted(outbox)
 
 
 class DatabaseTraffic(CallRates):

@@ -34,6 +34,8 @@ class VoterDisks(NamedTuple):
 
     While this is empty and `are_enough` is false, we haven't heard from enough voters to tell.
     """
+    are_durable: bool
+    """Like `are_enough`, but without counting the waivers."""
 
     def error(self, what: str, *, is_promotion_due: bool) -> MicroosError:
         """Return the error for a write of `what`, given that the disks aren't enough."""
@@ -64,10 +66,12 @@ def count_voter_disks(
     """Return whether the voters have enough data directories. Cost: O(members)."""
     voters = configuration.voters
     accepted = 0
+    durable = 0
     missing = []
     for member in members:
         if member.node_id not in voters or (advert := advert_of(member)) is NO_ADVERT:
             continue
+        durable += advert.durable
         # A voter's waiver covers everyone's writes, so that a client with the default settings
         # works against a test cluster.
         if advert.durable or advert.waives_data_dir:
@@ -78,4 +82,4 @@ def count_voter_disks(
     quorum = majority(len(voters))
     is_hopeless = len(voters) - len(missing) < quorum
     names = tuple(sorted(missing)) if is_hopeless else ()
-    return VoterDisks(members, configuration, accepted >= quorum, names)
+    return VoterDisks(members, configuration, accepted >= quorum, names, durable >= quorum)

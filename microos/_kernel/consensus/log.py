@@ -463,6 +463,10 @@ class ReplicatedLog:
             node_id in views and views[node_id].durable for node_id in self.configuration.members()
         )
 
+    def has_durable_voters(self) -> bool:
+        """Return whether a majority of the voters are known to have data directories."""
+        return self._count_voter_disks().are_durable
+
     def accepts_durable_writes(self) -> bool:
         """Return whether `require_data_dirs` would return immediately. Threads: any."""
         is_waived = self._local.settings.kv.require_data_dir is False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from importlib import import_module
 from typing import Any
 
@@ -19,6 +19,7 @@ from microos.integrations.django._cache import check_caches
 from microos.integrations.django._node import all_services, project_node
 from microos.integrations.django._relay import url_and_table
 from microos.integrations.django._sessions import check_sessions
+from microos.integrations.django._stranded_rows import stranded_rows
 from microos.trace._instrumentation import check_instrumentation
 
 TAG = "microos"
@@ -28,6 +29,7 @@ def register_checks() -> None:
     for check in (check_settings, check_services, check_backends, check_caches, check_sessions):
         checks.register(check, TAG)
     checks.register(check_outbox, TAG)
+    checks.register(check_stranded_rows, TAG, checks.Tags.database)
     checks.register(check_storage, TAG, deploy=True)
 
 
@@ -100,6 +102,23 @@ def _check_transaction_mode(alias: str) -> list[checks.CheckMessage]:
     problem = 'the relay writes too, so some of your transactions will raise "database is locked"'
     hint = f'Add "transaction_mode": "IMMEDIATE" to DATABASES[{alias!r}]["OPTIONS"].'
     return [checks.Warning(problem, hint, 'MICROOS["OUTBOX"]', "microos.W003")]
+
+
+def check_stranded_rows(
+    databases: Sequence[str] | None = None, **options: Any
+) -> list[checks.CheckMessage]:
+    """Check the databases that `migrate` or `check --database` is about."""
+    if project_node._is_test():
+        return []
+    try:
+        problems = [stranded_rows(alias) for alias in databases or ()]
+    except SettingsError:
+        return []  # `check_settings` reports it.
+    return [
+        checks.Warning(each.reason, f"To resolve this, {each.advice}.", id="microos.W004")
+        for each in problems
+        if each is not None
+    ]
 
 
 def check_storage(**options: Any) -> list[checks.CheckMessage]:

@@ -41,6 +41,7 @@ from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos.integrations._frameworks import default_nodes, logger
 from microos.integrations.django import _project, _relay, _runserver, _testing
+from microos.integrations.django._stranded_rows import with_stranded_rows_report
 from microos.service._service import Service
 from microos.settings import Settings
 
@@ -202,6 +203,8 @@ def _block(
     if not is_test and (alias := _project.outbox_alias()):
         with_outbox = _relay.with_relay if relays else _relay.with_lookups
         open_node = with_outbox(open_node, alias)
+    if relays and not is_test:
+        open_node = with_stranded_rows_report(open_node)
 
     def for_threads(opened: Node) -> Any:
         project_node._leases = features_of(opened).kernel.shutdown.leases

@@ -344,3 +344,17 @@ def test_the_system_check_warns_if_the_relay_would_fail_sqlite_transactions(site
     site.variables["DATABASE"] = '{"ENGINE": "django.db.backends.sqlite3", "NAME": "plain"}'
 
     assert '"transaction_mode": "IMMEDIATE"' in site.run("python -m django check")
+
+
+@pytest.mark.usefixtures("database")
+@on("sqlite", "postgresql", "mariadb")
+def test_rows_that_are_left_when_the_outbox_is_turned_off_are_reported(site: Site) -> None:
+    site.run("python -m django migrate")
+    site.variables["OPTIONS"] = '{"OUTBOX": false}'
+    assert "microos.W004" not in site.run("python -m django migrate")
+    site.run("OPTIONS={} python -m ledger.scripts autocommit")
+
+    assert "microos.W004" in site.run("python -m django migrate")
+    site.start(WORKER)
+    doctor = "MICROOS_NODE=./data microos doctor || true"
+    eventually(lambda: 'set MICROOS["OUTBOX"]' in site.run(doctor), "doctor reports the rows")

@@ -10,6 +10,7 @@ visitor's request, it has to declare that, and `Loss` lists all that a user woul
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -401,8 +402,21 @@ async def restore_into_new_cluster(world: World) -> None:
         await world.eu.ready()
         await asyncio.sleep(12.0)  # The operator fetches the backup.
         await world.eu.operate(lambda node: _restore(world.eu, node, backup))
+        await _adopt_outbox(world.eu)
 
     await _restore_after(world, lose_everything)
+
+
+async def _adopt_outbox(site: Site) -> None:
+    """Run the command that `doctor` gives for the orders' outbox, as the backup runbook says."""
+
+    async def read_advice() -> str:
+        for finding in await site.any_member().monitor.findings():
+            if match := re.search(r"`microos db adopt (\S+)`", finding.advice):
+                return match[1]
+        raise microos.UnavailableError("the application hasn't looked at its outbox yet")
+
+    await site.command("db.adopt", outbox=await site.retry(read_advice))
 
 
 @contextmanager

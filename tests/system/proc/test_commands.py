@@ -332,6 +332,7 @@ WITH_OWN_TESTS = {
     *(f"event {name}" for name in ("failing", "dead-letters", "skip", "discard")),
     *("task show", "task cancel", "task retry", "task delete"),  # These need a task.
     *("peering export", "peering add", "peering remove"),  # These need a second cluster.
+    "db adopt",  # Needs the outbox of another cluster.
     "kv move",  # Needs an external engine.
     "event adopt-group",  # Needs Kafka.
     "event delete-group",  # Needs a group without consumers.

@@ -47,7 +47,7 @@ DESTRUCTIVE = {
     *("db delete", "db deregister", "event delete-group", "event retention", "event skip"),
     "event adopt-group",
     *("event discard", "task cancel", "task delete", "task bulk", "kv move", "forget events"),
-    *("deregister", "peering remove"),
+    *("deregister", "peering remove", "db adopt"),
 }
 
 

@@ -1,0 +1,217 @@
+"""Which cluster relays an application's outbox table, and lookups in unusual collations."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+import sqlalchemy as sa
+import trio
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+
+import microos
+from microos import blocking
+from microos._kernel.execution.portal.front_ends import front_ends_of
+from microos._kernel.execution.portal.proxy import handle_of
+from microos._node.internals import features_of
+from microos._node.startup.recover import recover
+from microos.db import _outbox_owners, outbox_table
+from microos.db._outbox_tasks import id_prefix
+from tests.support.processes import TIMEOUT, eventually
+
+pytestmark = pytest.mark.slow
+
+METADATA = sa.MetaData()
+OUTBOX = outbox_table(METADATA)
+
+remind = microos.remote("shop.remind", returns=None)
+
+
+def on(*kinds: str) -> pytest.MarkDecorator:
+    cases = [pytest.param(each, marks=[pytest.mark.srv] * (each != "sqlite")) for each in kinds]
+    return pytest.mark.parametrize("engine", cases, indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def _check_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_outbox_owners, "RETRY_INTERVAL", 0.1)
+    monkeypatch.setattr(_outbox_owners, "CHECK_INTERVAL", 0.5)
+
+
+@pytest.fixture
+def engine(request: pytest.FixtureRequest, tmp_path: Path) -> sa.Engine:
+    """The engine of an administrator, on a new database with the outbox table."""
+    kind = getattr(request, "param", "sqlite")
+    url = sa.make_url(f"sqlite:///{tmp_path}/app.db")
+    if kind != "sqlite":
+        driver = "mysql+pymysql" if kind == "mariadb" else "postgresql+psycopg"
+        url = sa.make_url(request.getfixturevalue(kind)).set(drivername=driver)
+        name = f"app_{uuid4().hex[:8]}"
+        run(sa.create_engine(url, poolclass=sa.NullPool), f"CREATE DATABASE {name}")
+        url = url.set(database=name)
+    engine = sa.create_engine(url, poolclass=sa.NullPool)
+    METADATA.create_all(engine)
+    return engine
+
+
+def run(engine: sa.Engine, *statements: str) -> None:
+    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        for statement in statements:
+            connection.exec_driver_sql(statement)
+
+
+def rows(engine: sa.Engine) -> list[Any]:
+    with engine.connect() as connection:
+        return list(connection.execute(OUTBOX.select().order_by(OUTBOX.c.position)))
+
+
+class Application:
+    """A cluster of one node that has opened the outbox."""
+
+    def __init__(self, node: Any, engine: sa.Engine) -> None:
+        node.wait_ready(TIMEOUT)
+        self.node = node
+        self.outbox = node.db.outbox(engine, OUTBOX)
+        self._engine = engine
+
+    def commit(self, id: str) -> None:
+        with self._engine.begin() as connection:
+            self.outbox.enqueue(connection, remind, id=id, delay=3600)
+            self.outbox.publish(connection, "placed", id)
+
+    def expect(self, *ids: str) -> None:
+        """Wait until the cluster has exactly these tasks and events, and no row is waiting."""
+        eventually(lambda: all(row.position < 0 for row in rows(self._engine)), "all are relayed")
+        assert sorted(each.id for each in self.node.tasks.search(remind)) == list(ids)
+        assert sorted(each.value for each in self.node.events.search("placed")) == list(ids)
+
+    def advice(self) -> list[str]:
+        findings = self.node.monitor.findings()
+        return [each.advice for each in findings if each.check == "outbox_not_relayed"]
+
+    def adopt(self) -> None:
+        eventually(self.advice, "doctor reports the outbox")
+        (name,) = re.findall(r"`microos db adopt (\S+)`", self.advice()[0])
+        node = handle_of(self.node)
+        front_ends_of(node).threads.run(features_of(node).outbox_owners.adopt(name, TIMEOUT))
+
+
+@contextmanager
+def application(engine: sa.Engine, **settings: Any) -> Iterator[Application]:
+    chosen = microos.Settings.local(bind="127.0.0.1:0", **settings)
+    with blocking.open(microos.Service("billing"), settings=chosen) as node:
+        yield Application(node, engine)
+
+
+def without_ddl(engine: sa.Engine) -> sa.Engine:
+    """Return the engine of a new user, who may only read and change the table's rows."""
+    user = f"user_{uuid4().hex[:8]}"
+    password = "IDENTIFIED BY" if engine.name == "mysql" else "PASSWORD"
+    run(
+        engine,
+        f"CREATE USER {user} {password} 'secret'",
+        f"GRANT SELECT, INSERT, UPDATE, DELETE ON {OUTBOX.name} TO {user}",
+    )
+    if engine.name == "postgresql":
+        run(engine, f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {user}")
+    return sa.create_engine(engine.url.set(username=user, password="secret"), poolclass=sa.NullPool)
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@on("sqlite", "postgresql", "unusual_postgresql", "mariadb")
+@pytest.mark.parametrize("may_create_views", [True, False])
+def test_only_the_owner_changes_rows_until_a_restored_cluster_adopts_the_table(
+    engine: sa.Engine, tmp_path: Path, may_create_views: bool
+) -> None:
+    if not may_create_views and engine.name == "sqlite":
+        pytest.skip("SQLite has no privileges")
+    own = engine if may_create_views else without_ddl(engine)
+    with application(own, data_dir=tmp_path / "first") as first:
+        first.commit("a")
+        first.expect("a")
+        backup = first.node.backup()
+    assert len(rows(engine)) == (0 if may_create_views else 1)
+    with engine.connect() as connection:
+        assert compare_metadata(MigrationContext.configure(connection), METADATA) == []
+
+    with application(own, data_dir=tmp_path / "second") as second, application(own) as test:
+        second.node.restore(backup)
+        second.commit("b")
+        committed = rows(engine)
+        for other in (second, test):
+            eventually(other.advice, "doctor reports the outbox")
+            handle = other.node.tasks.get("b")
+            with pytest.raises(microos.UnavailableError, match="belongs to another cluster"):
+                handle.cancel()
+            with pytest.raises(microos.UnavailableError, match="belongs to another cluster"):
+                handle.reschedule(delay=0)
+        assert rows(engine) == committed
+
+        with application(own, data_dir=tmp_path / "first") as first:
+            first.expect("a", "b")
+            second.adopt()
+            first.commit("c")
+            second.expect("a", "c")
+            first.expect("a", "b")
+            eventually(first.advice, "the previous owner reports the outbox")
+            assert second.advice() == []
+
+
+def test_a_cluster_without_data_directories_claims_nothing(engine: sa.Engine) -> None:
+    with application(engine, kv={"require_data_dir": True}) as stray:
+        stray.commit("a")
+        eventually(stray.advice, "doctor reports the outbox")
+        assert "MICROOS_DATA_DIR" in stray.advice()[0]
+    with application(engine) as test:
+        test.expect("a")
+    with application(engine) as next_test:
+        next_test.commit("b")
+        next_test.expect("b")
+
+
+def test_a_recovered_cluster_keeps_its_table(engine: sa.Engine, tmp_path: Path) -> None:
+    with application(engine, data_dir=tmp_path / "data") as before:
+        before.commit("a")
+        before.expect("a")
+
+    trio.run(partial(recover, tmp_path / "data", confirmed=True))
+
+    with application(engine, data_dir=tmp_path / "data") as after:
+        after.commit("b")
+        after.expect("a", "b")
+
+
+@on("sqlite", "postgresql", "mariadb")
+def test_a_table_that_is_created_again_has_no_owner(engine: sa.Engine, tmp_path: Path) -> None:
+    for name in ("a", "b"):
+        with application(engine, data_dir=tmp_path / name) as test:
+            test.commit(name)
+            test.expect(name)
+        METADATA.drop_all(engine)
+        METADATA.create_all(engine)
+
+
+@on("postgresql")
+@pytest.mark.parametrize("locale", ["da", "cy", "en-u-kn"])
+def test_a_waiting_task_is_found_in_any_collation(engine: sa.Engine, locale: str) -> None:
+    run(
+        engine,
+        f"CREATE COLLATION unusual (provider = icu, locale = '{locale}')",
+        f"ALTER TABLE {OUTBOX.name} ALTER id TYPE varchar(32) COLLATE unusual",
+    )
+    # The trouble is where the prefix of a row's ID meets its random part.
+    by_last_digit = {id_prefix(str(number))[-1]: str(number) for number in range(200)}
+    with application(engine, kv={"require_data_dir": True}) as stray:  # It relays nothing.
+        with engine.begin() as connection:
+            ids = list(by_last_digit.values())
+            stray.outbox.enqueue_many(connection, remind, [()] * len(ids), ids=ids, delay=3600)
+        for rest in ("aa", "ab", "d0", "ff", "00", "99"):
+            run(engine, f"UPDATE {OUTBOX.name} SET id = overlay(id placing '{rest}' from 13)")
+            assert {stray.node.tasks.get(id).status().state for id in ids} == {"scheduled"}
