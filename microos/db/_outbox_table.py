@@ -293,8 +293,9 @@ class ApplicationOutbox:
         with self._connections.connect() as connection:
             if self._sorts_digits_as_numbers is None:
                 # The union gives the literal the collation of the column.
-                ten = sa.select(columns.id).where(sa.false()).union_all(sa.select(sa.text("'10'")))
-                is_greater = connection.scalar(sa.select(ten.subquery().c.id > sa.text("'9'")))
+                no_ids = sa.select(columns.id).where(sa.false())
+                ten = no_ids.union_all(sa.select(sa.literal_column("'10'"))).subquery()
+                is_greater = connection.scalar(sa.select(ten.c.id > sa.literal_column("'9'")))
                 self._sorts_digits_as_numbers = bool(is_greater)
             for start in range(0, len(prefixes), PREFIXES_PER_QUERY):
                 # The ranges let the database use the index of IDs, and SQLite only does so if each

@@ -75,9 +75,20 @@ OUTBOX = outbox_table(Base.metadata)
 ship = microos.remote("depot.ship", returns=None)
 pack = microos.remote("depot.pack", returns=None)
 
+UNUSUAL_MARIADB = (
+    "--character-set-server=utf8mb4",
+    "--collation-server=utf8mb4_uca1400_danish_ai_ci",  # It ignores case, and "aa" follows "z".
+    "--default-time-zone=+10:30",
+)
+COMMANDS = {
+    "postgresql": ("postgresql",),
+    "mariadb": ("mariadb",),
+    "unusual_postgresql": ("unusual_postgresql",),
+    "unusual_mariadb": ("mariadb", *UNUSUAL_MARIADB),
+}
 SERVERS = [
     pytest.param(name, marks=(pytest.mark.srv, pytest.mark.xdist_group(f"outbox-{name}")))
-    for name in ("postgresql", "mariadb")
+    for name in COMMANDS
 ]
 everywhere = pytest.mark.parametrize("server", [None, *SERVERS], indirect=True)
 on_servers = pytest.mark.parametrize("server", SERVERS, indirect=True)
@@ -88,7 +99,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[Server | None]:
     if getattr(request, "param", None) is None:
         yield None
     else:
-        with running(request.param) as server:
+        with running(*COMMANDS[request.param]) as server:
             yield server
 
 
