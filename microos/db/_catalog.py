@@ -286,8 +286,7 @@ class Catalog:
 
     def incompleteness(self) -> str:
         """Return why the database lacks records, or an empty string. This writes nothing."""
-        # The catalog of a database from format 6 or earlier may not exist yet.
-        if self._catalog_table == CATALOG_TABLE and CATALOG_TABLE not in self._backend.tables():
+        if not self._exists():
             return ""
         all_pages = pages(self._backend, self._catalog_table, RowQuery(now=0))
         ids = [row.id for rows in all_pages for row in rows]
@@ -302,6 +301,15 @@ class Catalog:
                 f"NAME --table {lost[0]}`"
             )
         return ""
+
+    def _exists(self) -> bool:
+        # The catalog of a database from format 6 or earlier may not exist yet.
+        return self._catalog_table != CATALOG_TABLE or CATALOG_TABLE in self._backend.tables()
+
+    def copy_row(self, id: str, target: Catalog) -> None:
+        """Copy a row to another catalog, if we have it. This writes nothing to our database."""
+        if self._exists() and (row := self._backend.read(self._catalog_table, id)):
+            target.write(id, row.data, previous=target.read(id))
 
     def read(self, id: str) -> StoredRow | None:
         """Return a row of the catalog, creating the catalog first if necessary."""

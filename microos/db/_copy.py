@@ -26,6 +26,7 @@ from microos.db._backend import (
 )
 from microos.db._catalog import UNFINISHED_COPY, Catalog, pages
 from microos.db._fields import IndexedFields
+from microos.db._outbox import OWNER_ROW
 from microos.db._outbox import SCHEMA as OUTBOX
 from microos.errors import ConflictError, RejectedError
 
@@ -68,7 +69,8 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         tables = _tables_to_copy(old, new)
         # `identify` returns the existing ID, and stores the proposed one only if there is none.
         source_id = old.identify(os.urandom(16).hex())
-        if problem := Catalog("source", old, now=lambda: 0).incompleteness():
+        old_catalog = Catalog("source", old, now=lambda: 0)
+        if problem := old_catalog.incompleteness():
             raise RejectedError(f"the source database can't be copied, because {problem}")
         catalog = Catalog("target", new, now=lambda: 0)
         mark = _begin(new, catalog, source_id)
@@ -82,6 +84,7 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
                 _insert(new, IndexedFields(name, kinds), rows)
                 copied[name].add(rows)
         _verify(old, new, tables, copied)
+        old_catalog.copy_row(OWNER_ROW, catalog)
 
         # Assign the ID last, so that the cluster doesn't take an incomplete copy for its database.
         target_id = new.identify(source_id)

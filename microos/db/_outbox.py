@@ -22,7 +22,6 @@ validates and authorizes each event again.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -37,7 +36,6 @@ from microos.db._backend import MUST_NOT_EXIST, NEVER, FieldCondition, RowQuery,
 from microos.db._messages import TableDefinition
 from microos.db._outbox_owners import OutboxOwners, OutboxOwnership
 from microos.errors import (
-    ConflictError,
     MicroosError,
     RejectedError,
     RemoteProtocolError,
@@ -48,9 +46,8 @@ from microos.event._writer import TIMEOUT, EventWriter
 
 SCHEMA = TableDefinition("microos_outbox", {"topic": "text"})
 
-OWNER_SCHEMA = TableDefinition("microos_outbox_owner", {})
-OWNER_ID = "cluster"
-"""The table's only record, whose value is the ID of the cluster that owns the outbox."""
+OWNER_ROW = "outbox owner"
+"""The row in a served database's catalog that names the cluster which owns the outbox."""
 
 POLL_INTERVAL = 0.2
 """Seconds between polls for new events."""
@@ -241,15 +238,19 @@ class ServedOutbox:
 
     async def read_owner(self) -> str:
         """See `OwnerRecord`."""
-        row = await self._use(lambda database: database.read(OWNER_SCHEMA, OWNER_ID))
+        row = await self._use(lambda database: database.catalog.read(OWNER_ROW))
         return "" if row is None else msgspec.json.decode(row.data, type=_Owner).id
 
     async def write_owner(self, cluster_id: str, *, replaces: bool) -> None:
         """See `OwnerRecord`."""
         data = msgspec.json.encode(_Owner(cluster_id)).decode()
-        mode = "put" if replaces else "create"
-        with suppress(ConflictError):
-            await self._use(lambda db: db.write(OWNER_SCHEMA, OWNER_ID, data, mode, None, None))
+
+        def write(database: Any) -> None:
+            while (row := database.catalog.read(OWNER_ROW)) is None or replaces:
+                if database.catalog.write(OWNER_ROW, data, previous=row):
+                    return
+
+        await self._use(write)
 
     @staticmethod
     def topic_value(topic: str) -> str:
