@@ -117,7 +117,10 @@ def engine(server: Server | None, tmp_path: Path) -> sa.Engine:
         with admin.connect() as connection:
             connection.exec_driver_sql(f"CREATE DATABASE {name}")
         url = url.set(database=name)
-    engine = sa.create_engine(url, poolclass=sa.NullPool)
+    # SQLAlchemy can't reflect types under this setting. The relay doesn't see `connect_args`.
+    is_postgresql = url.get_backend_name() == "postgresql"
+    options = {"options": "-c quote_all_identifiers=off"} if is_postgresql else {}
+    engine = sa.create_engine(url, poolclass=sa.NullPool, connect_args=options)
     with engine.begin() as connection:
         context = MigrationContext.configure(connection)
         upgrade = produce_migrations(context, Base.metadata).upgrade_ops

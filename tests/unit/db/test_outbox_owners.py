@@ -56,7 +56,10 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> sa.Engine:
         name = f"app_{uuid4().hex[:8]}"
         run(sa.create_engine(url, poolclass=sa.NullPool), f"CREATE DATABASE {name}")
         url = url.set(database=name)
-    engine = sa.create_engine(url, poolclass=sa.NullPool)
+    # SQLAlchemy can't reflect types under this setting. The relay doesn't see `connect_args`.
+    is_postgresql = url.get_backend_name() == "postgresql"
+    options = {"options": "-c quote_all_identifiers=off"} if is_postgresql else {}
+    engine = sa.create_engine(url, poolclass=sa.NullPool, connect_args=options)
     METADATA.create_all(engine)
     return engine
 
