@@ -30,7 +30,7 @@ def backend(cassandra: str) -> Iterator[CassandraBackend]:
 
 @pytest.fixture
 def database(backend: CassandraBackend) -> Database:
-    return Database("shop", backend, time.time)
+    return Database("shop", backend, time.time)  # type: ignore[arg-type]  # It needs no `remove`.
 
 
 def put(database: Database, schema: TableDefinition, id: str, **value: Any) -> None:
