@@ -28,13 +28,13 @@ from microos import blocking
 from microos.db import copy_database, outbox_table
 from microos.db._cassandra import CassandraBackend
 from microos.errors import RejectedError, SettingsError, UnavailableError, UncertainError
-from microos.router import Policy
 from tests.support import processes
 from tests.support.app import PATIENCE, SETTINGS
 from tests.support.servers.caches import connect, running_cache
 from tests.support.servers.databases import PASSWORD, USER, Server, hung, running, running_pgbouncer
 from tests.support.servers.tcp_proxy import TcpProxy
 from tests.support.servers.unauthorized import unauthorized_server
+from tests.system.outages import execute, kind_of, needs, node_on, port_of, proxied, unreachable
 
 WORKERS = 4
 
@@ -50,24 +50,12 @@ Setup = Iterator[tuple[str, list[Fault]]]
 eventually = partial(processes.eventually, timeout=2 * PATIENCE)
 
 
-def needs(name: str) -> Any:
-    """Return the parameter for a server, which runs in the worker that shares it, if any does."""
-    marks = [] if name == "sqlite" else [pytest.mark.srv]
-    if name in ("cassandra", "opensearch", "elasticsearch", "kafka"):
-        group = "kafka_server" if name == "kafka" else name
-        marks += [pytest.mark.java, pytest.mark.xdist_group(group)]
-    return pytest.param(name, marks=marks)
-
-
 # The same operations on a table, a bucket and a topic.
 
 
 class Table:
-    def __init__(self, node: blocking.Node, url: str) -> None:
+    def __init__(self, node: blocking.Node) -> None:
         self._node = node
-        node.db.serve("shop", url)
-        # An open circuit would hide the adapter's errors.
-        node.router.apply("db.*", Policy(breaker=None))
         self._table = node.db.table("orders", str, database="shop")
 
     def write(self, id: str, timeout: float) -> None:
@@ -115,24 +103,14 @@ class Topic(Engine):
         return {event.value for event in self._node.events.search("orders", limit=1_000_000)}
 
 
+STORES: dict[str, Any] = {"table": Table, "bucket": Bucket, "topic": Topic}
+
+
 @contextmanager
 def opened(url: str) -> Iterator[Table | Bucket | Topic]:
-    # PostgreSQL can hold either, so these tests use its shorter scheme for buckets.
-    is_bucket = url.startswith(("redis", "memcached", "postgres:"))
-    is_topic = url.startswith("kafka")
-    settings = SETTINGS
-    if is_bucket:
-        settings = settings.replace(kv={"backend": url})
-    elif is_topic:
-        settings = settings.replace(event={"backend": url})
-    with blocking.open(settings=settings) as node:
-        node.wait_ready(PATIENCE)
-        if is_bucket:
-            yield Bucket(node)
-        elif is_topic:
-            yield Topic(node)
-        else:
-            yield Table(node, url)
+    with node_on(url) as node:
+        store: Table | Bucket | Topic = STORES[kind_of(url)](node)
+        yield store
 
 
 class Load:
@@ -203,16 +181,6 @@ def killed(server: Server) -> Iterator[None]:
 
 
 @contextmanager
-def unreachable(proxy: TcpProxy) -> Iterator[None]:
-    """Stands in for `killed` where a restart takes too long."""
-    proxy.stop()
-    try:
-        yield
-    finally:
-        proxy.start()
-
-
-@contextmanager
 def reconfigured(run: Callable[[str], object], change: str, undo: str) -> Iterator[None]:
     run(change)
     try:
@@ -255,30 +223,6 @@ def demoted(old: Server, new: Server, proxy: TcpProxy) -> Iterator[None]:
     yield
     copy_database(old.url, new.url)
     proxy.server = port_of(new)
-
-
-def execute(server: Server, statement: str) -> Any:
-    """Run a SQL statement as the administrator, and return its first value."""
-    url = server.url.replace("mysql:", "mysql+pymysql:")
-    url = url.replace("postgresql:", "postgresql+psycopg:")
-    engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
-    with engine.connect() as connection:
-        result = connection.exec_driver_sql(statement)
-        return result.scalar() if result.returns_rows else None
-
-
-def port_of(server: Server) -> int:
-    return urlsplit(server.url).port or 0
-
-
-@contextmanager
-def proxied(server: Server) -> Iterator[tuple[TcpProxy, str]]:
-    """Yield a proxy, and the server's URL through that proxy."""
-    proxy = TcpProxy(port_of(server))
-    try:
-        yield proxy, server.url.replace(f":{port_of(server)}", f":{proxy.port}")
-    finally:
-        proxy.stop()
 
 
 # Servers.

@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 
 from tests.support.processes import free_port
+
+Relay = Callable[[bytes, socket.socket, socket.socket, bool], None]
+"""Takes data, the sockets to the client and to the server, and whether the client has sent it."""
+
+
+def relay_unchanged(
+    data: bytes, client: socket.socket, server: socket.socket, is_request: bool
+) -> None:
+    (server if is_request else client).sendall(data)
 
 
 class TcpProxy:
@@ -20,6 +30,8 @@ class TcpProxy:
         """Everything that clients have sent."""
         self.response = b""
         """Unless this is empty, it replaces the server's responses and ends their connections."""
+        self.relay: Relay = relay_unchanged
+        """Passes data on. If it raises `OSError`, the connection ends."""
         self._sockets: list[socket.socket] = []
         self._threads: list[Thread] = []
         self.start()
@@ -61,6 +73,7 @@ class TcpProxy:
             thread.start()
 
     def _copy(self, source: socket.socket, target: socket.socket, is_request: bool) -> None:
+        client, server = (source, target) if is_request else (target, source)
         with suppress(OSError):
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
             while data := source.recv(1 << 16):
@@ -69,7 +82,7 @@ class TcpProxy:
                 elif response := self.response:
                     target.sendall(response)
                     break
-                target.sendall(data)
+                self.relay(data, client, server, is_request)
         _shut_down(target)
 
 
