@@ -1,8 +1,9 @@
 """Exports stored traces to a Zipkin server or an OpenTelemetry collector.
 
 Traces are sent from a background thread, so a slow or unreachable server doesn't block the node.
-Failed exports are retried, for as long as it takes if Zipkin is unreachable. If the export queue
-is full, new traces are dropped, and their number is logged once the exporter has caught up.
+An export is retried for as long as the server is unavailable, but never if the server rejects it.
+If the export queue is full, new traces are dropped, and their number is logged once the exporter
+has caught up.
 
 Source: the JSON format of Zipkin's API v2.
 """
@@ -35,9 +36,6 @@ TIMEOUT = 10.0
 STARTUP_TIMEOUT = 1.0
 """Seconds for which an unresponsive Zipkin server may delay the startup of a node."""
 
-ATTEMPTS_MAX = 5
-"""The maximum number of export attempts per trace, since a server may reject one permanently."""
-
 ZIPKIN_KINDS = {
     "call": "CLIENT",
     "attempt": "CLIENT",
@@ -51,7 +49,7 @@ BROKER = "microos-events"
 """The service that stands between publishers and consumers in Zipkin's dependency graph."""
 
 Send = Callable[[Sequence[Span]], None]
-"""A function that exports spans, and raises an exception on failure."""
+"""Exports spans. It raises `UnavailableError` if a retry may succeed, or else another exception."""
 
 
 def zipkin_json(spans: Sequence[Span]) -> bytes:
@@ -127,7 +125,8 @@ def _zipkin_sender(url: str, timeout: float) -> Send:
             opener.open(request, timeout=timeout).close()
         except HTTPError as error:
             error.close()
-            if error.code in (408, 429, 502, 503, 504):
+            # Zipkin responds with 500 if its storage has failed, and with 400 to a bad span.
+            if error.code in (408, 429, 500, 502, 503, 504):
                 raise UnavailableError(str(error)) from error
             raise
         except (OSError, HTTPException) as error:
@@ -181,7 +180,7 @@ class _Export:
             self._export,
             self._log_failure,
             capacity=TRACES_MAX,
-            attempts=ATTEMPTS_MAX,
+            retries=True,
         )
 
     def _export(self, spans: Sequence[Span]) -> None:

@@ -14,11 +14,13 @@ from __future__ import annotations
 
 # A provider uses a thread pool after a fork, and deadlocks unless the pool's hook has run first.
 import concurrent.futures.thread  # noqa: F401
+import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Token
 from functools import cache
+from importlib.metadata import entry_points
 from typing import Any
 from weakref import WeakSet
 
@@ -37,14 +39,15 @@ from microos._base.telemetry.trace_context import (
     RemoteParent,
     propagated_headers,
 )
+from microos.errors import RejectedError, UnavailableError
 
 try:
+    import requests
     from opentelemetry import context, trace
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import Event as OtelEvent
     from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
-    from opentelemetry.sdk.trace.export import SpanExportResult
     from opentelemetry.sdk.trace.sampling import ALWAYS_ON, Decision, ParentBased, StaticSampler
     from opentelemetry.trace import (
         SpanContext,
@@ -338,15 +341,49 @@ def _parse_state(header: str) -> TraceState:
 
 
 def to_otlp(url: str, timeout: float) -> Callable[[Sequence[Span]], None]:
-    """Return a function that exports spans to an OTLP collector."""
-    exporter = OTLPSpanExporter(url, timeout=timeout)
+    """Return a function that exports spans to an OTLP collector.
+
+    Source: https://opentelemetry.io/docs/specs/otlp/#retryable-response-codes
+    """
+    # OpenTelemetry's exporter only says whether it has failed, and takes a redirect for a success.
+    # To tell an outage from a rejection, we watch the requests that it makes.
+    session = _otlp_session()
+    send_request = session.send
+    problem = ""
+    is_outage = False
+
+    def send_watched(request: Any, **options: Any) -> Any:
+        nonlocal problem, is_outage
+        try:
+            response = send_request(request, **options)
+        except OSError as error:
+            problem, is_outage = f"the collector is unreachable ({type(error).__name__})", True
+            raise
+        status = response.status_code
+        problem = "" if status < 300 else f"the collector responded with status {status}"
+        is_outage = status in (429, 502, 503, 504)
+        return response
+
+    session.send = send_watched
+    exporter = OTLPSpanExporter(url, timeout=timeout, session=session)
 
     def send(spans: Sequence[Span]) -> None:
-        result = exporter.export([_to_readable_span(span) for span in spans])
-        if result is not SpanExportResult.SUCCESS:
-            raise ConnectionError("failed to export spans to the collector")
+        nonlocal problem, is_outage
+        problem, is_outage = "the spans can't be sent; see OpenTelemetry's log", False
+        with suppress(OSError):  # Older exporters raise if the connection fails.
+            exporter.export([_to_readable_span(span) for span in spans])
+        if problem:
+            raise UnavailableError(problem) if is_outage else RejectedError(problem)
 
     return send
+
+
+def _otlp_session() -> Any:
+    """Return the HTTP session that OpenTelemetry's exporter would use if it weren't given one."""
+    for signal in ("", "TRACES_"):
+        if name := os.environ.get(f"OTEL_PYTHON_EXPORTER_OTLP_HTTP_{signal}CREDENTIAL_PROVIDER"):
+            return entry_points(group="opentelemetry_otlp_credential_provider")[name].load()()
+    return requests.Session()
 
 
 def _to_readable_span(span: Span) -> ReadableSpan:

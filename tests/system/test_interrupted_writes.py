@@ -27,10 +27,17 @@ from microos.errors import (
     UncertainError,
 )
 from tests.support.app import PATIENCE
-from tests.support.processes import eventually, persistently
+from tests.support.processes import persistently
 from tests.support.servers.caches import connect, running_cache, running_redis_cluster
 from tests.support.servers.databases import PASSWORD, USER, Server, running, running_pgbouncer
-from tests.support.servers.interruptions import FRAMINGS, Fault, Interrupter, Step, wait_until_read
+from tests.support.servers.interruptions import (
+    FRAMINGS,
+    Fault,
+    Interrupter,
+    Step,
+    soon,
+    wait_until_read,
+)
 from tests.support.servers.tcp_proxy import TcpProxy
 from tests.system.outages import kind_of, needs, node_on, port_of, proxied, unreachable
 
@@ -181,9 +188,9 @@ def postgresql(name: str, request: pytest.FixtureRequest, stack: ExitStack) -> S
             return admin.execute(query.encode(), [session.getsockname()[1]]).fetchall()
 
         wait_until_read(session)
-        eventually(lambda: select("wait_event") in ([], [("ClientRead",)]), "the session is idle")
+        soon(lambda: select("wait_event") in ([], [("ClientRead",)]), "the session is idle")
         select("pg_terminate_backend(pid)")
-        eventually(lambda: not select("pid"), "the session has ended")
+        soon(lambda: not select("pid"), "the session has ended")
 
     # PgBouncer reports the loss of its own connection with an error of its own.
     if name == "pgbouncer":
@@ -222,10 +229,10 @@ def mariadb(name: str, request: pytest.FixtureRequest, stack: ExitStack) -> Setu
             return [value for (value,) in cursor.fetchall()]
 
         wait_until_read(session)
-        eventually(lambda: "Query" not in select("command"), "the session is idle")
+        soon(lambda: "Query" not in select("command"), "the session is idle")
         for id in select("id"):
             cursor.execute("KILL %s", [id])
-        eventually(lambda: not select("id"), "the session has ended")
+        soon(lambda: not select("id"), "the session has ended")
 
     return Setup(server.url, url, proxy, Interrupter(FRAMINGS["mysql"]), end_session)
 
@@ -321,6 +328,9 @@ def attempts_on(store: Store, setup: Setup) -> Iterator[Attempt]:
     for name, write in store.writes.items():
         yield attempt(f"{name} without a server", write, unreachable(setup.proxy))
         for fault, is_request, is_after in product(faults, (True, False), (False, True)):
+            # Cutting later connections matters to a retry, whichever message was the last one.
+            if fault == interrupter.cut_all and not is_after:
+                continue
             for number in count():
                 step = Step(is_request, is_after, number)
                 description = f"{name} with {fault.__name__} at {step}"

@@ -59,9 +59,9 @@ class BackgroundSender(Generic[T]):
         on_failure: Called from the sender thread with the exception when a delivery fails. It isn't
             called again until a delivery has succeeded.
         capacity: The queue length at which new items are dropped.
-        attempts: The maximum number of delivery attempts per item. If this is greater than 1, the
-            sender backs off after each failure, and attempts that raise `UnavailableError` don't
-            count, so that the queue buffers items for as long as an outage lasts.
+        retries: Whether to send an item again, with backoff, for as long as `send` raises
+            `UnavailableError`, so that the queue buffers items during an outage. Any other
+            exception drops the item.
         after_fork: Called in a forked child, before the sender is restarted with an empty queue. If
             None, the sender is not restarted in child processes.
     """
@@ -73,14 +73,14 @@ class BackgroundSender(Generic[T]):
         on_failure: Callable[[Exception], None],
         *,
         capacity: int = 0,
-        attempts: int = 1,
+        retries: bool = False,
         after_fork: Callable[[], None] | None = None,
     ) -> None:
         self._name = name
         self._send = send
         self._on_failure = on_failure
         self.capacity = capacity
-        self._attempts = attempts
+        self._retries = retries
         self._after_fork = after_fork
         self._start()
         _senders.add(self)
@@ -92,8 +92,8 @@ class BackgroundSender(Generic[T]):
         # Use separate counters, because they are updated from different threads.
         self._overflowed = 0
         self._undelivered = 0
-        self._has_had_last_chance = False
-        """Whether a retry has started since `stop` was called."""
+        self._has_given_up = False
+        """Whether the destination was still down after `stop` was called."""
         self.has_exited = False
         """Whether the thread has exited, after which only `send_now` delivers items."""
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
@@ -156,23 +156,20 @@ class BackgroundSender(Generic[T]):
         self.has_exited = True
 
     def _deliver(self, item: T) -> bool:
-        """Send an item, retrying as `attempts` allows, and return whether it was delivered."""
-        has_retries = self._attempts > 1
-        attempts_left = self._attempts
-        while attempts_left:
-            if has_retries and self._consecutive_failures:
-                if self._has_had_last_chance:  # The destination is down and the process is exiting.
-                    return False
-                # `stop` cuts this wait short, in which case we make one more attempt.
-                delay = RETRY_BACKOFF.delay(self._consecutive_failures - 1)
-                self._has_had_last_chance = self._stopping.wait(delay)
-            error = self._attempt(item)
-            if error is None:
-                return True
-            waits_for_recovery = has_retries and isinstance(error, UnavailableError)
-            if not waits_for_recovery:
-                attempts_left -= 1
-        return False
+        """Send an item, and return whether it was delivered."""
+        if self._has_given_up:  # The process is exiting, and mustn't wait for each item's timeout.
+            return False
+        is_last_chance = False
+        while (error := self._attempt(item)) is not None:
+            if not (self._retries and isinstance(error, UnavailableError)):
+                return False
+            if is_last_chance:
+                self._has_given_up = True
+                return False
+            # `stop` cuts this wait short, in which case we make one more attempt.
+            delay = RETRY_BACKOFF.delay(self._consecutive_failures - 1)
+            is_last_chance = self._stopping.wait(delay)
+        return True
 
     def _attempt(self, item: T) -> Exception | None:
         """Deliver an item, and return the exception if that fails."""

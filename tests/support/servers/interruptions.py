@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 import socket
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
 
-from tests.support.processes import eventually
+from tests.support.app import PATIENCE
 from tests.support.servers.tcp_proxy import relay_unchanged
 
 Framing = Callable[[bytes], int]
@@ -43,12 +44,15 @@ Fault = Callable[[socket.socket, socket.socket], None]
 
 @dataclass
 class Step:
-    """A moment in an exchange: before or after the proxy passes on a message."""
+    """A moment in an exchange: before the proxy passes on a message, or after it has.
+
+    Between two messages that arrive together, there is only one moment, which counts as before.
+    """
 
     is_request: bool
     is_after: bool
     number: int
-    """How many messages have gone in the same direction before this one."""
+    """How many moments of the same kind and direction come first."""
     was_reached: bool = False
 
 
@@ -104,7 +108,7 @@ class Interrupter:
                 message, data = data[:size], data[size:]
                 self._pass_step(client, server, is_request, is_after=False)
                 relay_unchanged(message, client, server, is_request)
-                self._pass_step(client, server, is_request, is_after=True)
+            self._pass_step(client, server, is_request, is_after=True)
 
     def _pass_step(
         self, client: socket.socket, server: socket.socket, is_request: bool, is_after: bool
@@ -116,8 +120,16 @@ class Interrupter:
             self._plan = None
             step.was_reached = True
             fault(client, server)
-        elif is_after and is_request == step.is_request:
+        elif (is_request, is_after) == (step.is_request, step.is_after):
             self._count += 1
+
+
+def soon(condition: Callable[[], object], what: str) -> None:
+    """Like `eventually`, whose pauses would add up to minutes over thousands of steps."""
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        time.sleep(0.001)
 
 
 def wait_until_read(connection: socket.socket) -> None:
@@ -126,4 +138,4 @@ def wait_until_read(connection: socket.socket) -> None:
     # Each row has a socket's two addresses, its state, and the sizes of its two queues.
     unread = re.compile(rf":{theirs:04X} \w+:{ours:04X} 01 \w+:(?!0{{8}})")
     sockets = Path("/proc/net/tcp")
-    eventually(lambda: not unread.search(sockets.read_text()), "the server has read its input")
+    soon(lambda: not unread.search(sockets.read_text()), "the server has read its input")

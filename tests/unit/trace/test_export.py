@@ -27,7 +27,7 @@ from microos._base.telemetry.span import Span, SpanEvent
 from microos.errors import SettingsError
 from microos.settings import TraceSettings
 from microos.trace import _otel as otel
-from microos.trace._export import ATTEMPTS_MAX, exporters_of, start_exporter
+from microos.trace._export import exporters_of, start_exporter
 from tests.support.log_events import is_logged
 from tests.support.processes import Processes, eventually
 from tests.support.servers.unauthorized import unauthorized_server
@@ -44,11 +44,12 @@ def order(item: str) -> int:
 
 
 class Server:
-    """Records the requests that it receives, and rejects the first one."""
+    """Records the requests that it accepts."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, str, bytes]] = []
-        self.rejected = 0
+        self.failures: list[int | None] = []
+        """The statuses of the next responses. None closes the connection instead."""
         outer = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -56,13 +57,12 @@ class Server:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
                 if self.headers["Content-Encoding"] == "gzip":
                     body = gzip.decompress(body)
-                if outer.rejected:
+                status = outer.failures.pop(0) if outer.failures else 202
+                if status == 202:
                     outer.requests.append((self.path, self.headers["Content-Type"], body))
-                    self.send_response(202)
-                else:
-                    outer.rejected = 1
-                    self.send_response(400)
-                self.end_headers()
+                if status is not None:
+                    self.send_response(status)
+                    self.end_headers()
 
             def log_message(self, format: str, *args: object) -> None:
                 pass
@@ -192,12 +192,23 @@ def _texts(attributes: Iterable[KeyValue]) -> dict[str, str]:
     ],
     ids=["zipkin", "otlp"],
 )
-def test_every_exporter_retries_a_rejected_trace_and_loses_nothing(
+@pytest.mark.parametrize(
+    ("failures", "is_retried"),
+    [([400], False), ([413], False), ([302], False), ([429, 502, 503, 504, None] * 4, True)],
+    ids=["400", "413", "302", "outage"],
+)
+@pytest.mark.slow
+def test_every_exporter_outlasts_an_outage_but_never_repeats_a_rejected_trace(
+    failures: list[int | None],
+    is_retried: bool,
     settings_for: Callable[[str], TraceSettings],
     read: Callable[[bytes], list[Span]],
     server: Server,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # OpenTelemetry's own retries would take seconds, but it makes none that exceed the timeout.
+    monkeypatch.setattr("microos.trace._export.TIMEOUT", 0.75)
+    server.failures += failures
     diagnostics: list[object] = []
     (exporter,) = exporters_of(
         settings_for(server.address), lambda _, diagnostic: diagnostics.append(diagnostic)
@@ -212,9 +223,10 @@ def test_every_exporter_retries_a_rejected_trace_and_loses_nothing(
         replace(span, fields={name: str(value) for name, value in span.fields.items()})
         for span in SPANS
     ]
-    assert [read(body) for _, _, body in server.requests] == [expected[:2], expected[2:]]
-    (diagnostic,) = diagnostics
-    assert is_logged(diagnostic, "traces.export_failed")
+    accepted = [read(body) for _, _, body in server.requests]
+    assert accepted == ([expected[:2], expected[2:]] if is_retried else [expected[2:]])
+    assert exporter.dropped == (0 if is_retried else 1)
+    assert is_logged(diagnostics[0], "traces.export_failed")
 
 
 def failed_order(**urls: str) -> None:
@@ -252,7 +264,6 @@ def test_zipkin_receives_a_failed_trace_once(server: Server) -> None:
 
 @pytest.mark.proc
 def test_an_opentelemetry_collector_receives_a_failed_trace(server: Server) -> None:
-    server.rejected = 1
     failed_order(otlp=f"{server.address}/v1/traces")
 
     eventually(lambda: server.requests, "the trace is sent")
@@ -363,7 +374,7 @@ def test_a_trace_that_the_server_rejects_does_not_stop_the_others(
     exporter.stop()
     exporter._thread.join()
 
-    assert sent == ["a", *["bad"] * ATTEMPTS_MAX, "b"]
+    assert sent == ["a", "bad", "b"]
 
 
 @pytest.mark.proc

@@ -18,7 +18,7 @@ from microos._base.timing.backoff import Backoff
 from microos._kernel.execution.portal.proxy import handle_of
 from microos.errors import SettingsError, UnavailableError
 from microos.settings import TraceSettings
-from microos.trace._export import ATTEMPTS_MAX, exporters_of
+from microos.trace._export import exporters_of
 from tests.support.app import PATIENCE, SETTINGS
 from tests.support.processes import eventually
 from tests.support.servers.collectors import Zipkin
@@ -176,7 +176,7 @@ def test_traces_are_buffered_while_zipkin_is_down(
     with blocking.open(settings=microos.Settings.local(trace={"zipkin": url})):
         pass  # The outage doesn't keep nodes from starting.
     exporter.put(trace(0))
-    eventually(lambda: exporter._consecutive_failures > 2 * ATTEMPTS_MAX, "it keeps trying")
+    eventually(lambda: exporter._consecutive_failures > 10, "it keeps trying")
     for number in range(1, 10):
         exporter.put(trace(number))
     proxy.start()

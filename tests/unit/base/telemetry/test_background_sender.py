@@ -13,6 +13,7 @@ import pytest
 from microos._base.telemetry import background_sender
 from microos._base.telemetry.background_sender import BackgroundSender, flush
 from microos._base.timing.backoff import Backoff
+from microos.errors import UnavailableError
 
 
 def test_a_full_queue_drops_and_counts_new_items_except_urgent_ones() -> None:
@@ -61,9 +62,9 @@ def test_a_stopped_sender_gives_up_on_a_failing_destination(
 
     def send(item: int) -> None:
         attempts.append(item)
-        raise OSError
+        raise UnavailableError("it is down")
 
-    sender = BackgroundSender("test", send, lambda _: None, capacity=10, attempts=5)
+    sender = BackgroundSender("test", send, lambda _: None, capacity=10, retries=True)
     for item in range(3):
         sender.put(item)
     sender.stop()
