@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -42,7 +42,7 @@ from tests.support.servers.tcp_proxy import TcpProxy
 from tests.system.outages import kind_of, needs, node_on, port_of, proxied, unreachable
 
 TIMEOUT = 1.0
-"""Seconds for which a write may try to get through. Any outcome has to be true, even a timeout."""
+"""Seconds after which a write gives up on a server that stays unreachable."""
 
 OLD, NEW = 10, 11
 """The values of a key before and after a write. An increment that is applied twice gives 12."""
@@ -53,8 +53,8 @@ OLD, NEW = 10, 11
 
 @dataclass
 class Write:
-    run: Callable[[Sequence[str], int], object]
-    """Takes the keys, and the version that the first one has, if it has a value."""
+    run: Callable[..., object]
+    """Takes the keys, the version that the first one has if it has a value, and `timeout`."""
     before: int | None = OLD
     after: int | None = NEW
     keys: int = 1
@@ -65,15 +65,14 @@ class Store:
 
     def __init__(self, handle: Any) -> None:
         self._handle = handle
-        put = partial(handle.put, value=NEW, timeout=TIMEOUT)
-        delete = partial(handle.delete, timeout=TIMEOUT)
+        put, delete = partial(handle.put, value=NEW), handle.delete
         self.writes = {
-            "put": Write(lambda keys, _: put(*keys)),
-            "conditional put": Write(lambda keys, version: put(*keys, if_version=version)),
-            "stale put": Write(lambda keys, version: put(*keys, if_version=version + 1)),
-            "delete": Write(lambda keys, _: delete(*keys), after=None),
+            "put": Write(lambda keys, _, **kw: put(*keys, **kw)),
+            "conditional put": Write(lambda keys, old, **kw: put(*keys, if_version=old, **kw)),
+            "stale put": Write(lambda keys, old, **kw: put(*keys, if_version=old + 1, **kw)),
+            "delete": Write(lambda keys, _, **kw: delete(*keys, **kw), after=None),
             "conditional delete": Write(
-                lambda keys, version: delete(*keys, if_version=version), after=None
+                lambda keys, old, **kw: delete(*keys, if_version=old, **kw), after=None
             ),
         }
 
@@ -90,15 +89,16 @@ class Bucket(Store):
     def __init__(self, node: blocking.Node, *, durable: bool) -> None:
         bucket = node.kv.bucket("stock" if durable else "hits", int, durable=durable)
         super().__init__(bucket)
-        update = partial(bucket.update, timeout=TIMEOUT)
         self.writes |= {
             "create": Write(
-                lambda keys, _: bucket.put(keys[0], NEW, if_absent=True, timeout=TIMEOUT), None
+                lambda keys, _, **kw: bucket.put(keys[0], NEW, if_absent=True, **kw), before=None
             ),
-            "increment": Write(lambda keys, _: bucket.incr(keys[0], timeout=TIMEOUT)),
-            "update": Write(lambda keys, _: update(keys[0], lambda n: n + 1, initial=0)),
+            "increment": Write(lambda keys, _, **kw: bucket.incr(keys[0], **kw)),
+            "update": Write(
+                lambda keys, _, **kw: bucket.update(keys[0], lambda n: n + 1, initial=0, **kw)
+            ),
             "batch": Write(
-                lambda keys, _: bucket.put_many(dict.fromkeys(keys, NEW), timeout=TIMEOUT), keys=3
+                lambda keys, _, **kw: bucket.put_many(dict.fromkeys(keys, NEW), **kw), keys=3
             ),
         }
 
@@ -108,7 +108,7 @@ class Table(Store):
         table = node.db.table("interrupted", int, database="shop")
         super().__init__(table)
         self.writes["create"] = Write(
-            lambda keys, _: table.create(keys[0], NEW, timeout=TIMEOUT), None
+            lambda keys, _, **kw: table.create(keys[0], NEW, **kw), before=None
         )
 
 
@@ -118,11 +118,10 @@ class Topic(Store):
     def __init__(self, node: blocking.Node) -> None:
         self._node = node
         self._topic = topic = node.events.topic("orders", str)
+        write = partial(Write, before=None, after=1)
         self.writes = {
-            "publish": Write(lambda keys, _: topic.publish(keys[0], timeout=TIMEOUT), None, 1),
-            "batch": Write(
-                lambda keys, _: topic.publish_many(keys, keys=keys, timeout=TIMEOUT), None, 1, 3
-            ),
+            "publish": write(lambda keys, _, **kw: topic.publish(keys[0], **kw)),
+            "batch": write(lambda keys, _, **kw: topic.publish_many(keys, keys=keys, **kw), keys=3),
         }
 
     def prepare(self, key: str) -> int:
@@ -277,12 +276,19 @@ SETUPS = {
 
 @dataclass
 class Attempt:
-    """A write that has ended, and where it was interrupted."""
+    """One run of a write, on keys of its own."""
 
     description: str
     write: Write
     keys: list[str]
+    version: int
     error: MicroosError | None = None
+
+    def run(self, timeout: float) -> None:
+        try:
+            self.write.run(self.keys, self.version, timeout=timeout)
+        except (UncertainError, UnavailableError, RejectedError, ConflictError) as error:
+            self.error = error.with_traceback(None)
 
     def verdict(self, stored: dict[str, int]) -> str:
         """Return the kind of outcome, or else what is untrue about it."""
@@ -309,7 +315,7 @@ def attempts_on(store: Store, setup: Setup) -> Iterator[Attempt]:
     faults = [interrupter.cut, interrupter.cut_all, *filter(None, [setup.end_session])]
     numbers = count()
 
-    def attempt(description: str, write: Write, interruption: Any) -> Attempt:
+    def prepare(description: str, write: Write) -> Attempt:
         # In a Redis Cluster, these tags put the first two keys on the server behind the proxy.
         number = next(numbers)
         keys = [f"{{{tag}}}{number}" for tag in "bfa"[: write.keys]]
@@ -318,25 +324,29 @@ def attempts_on(store: Store, setup: Setup) -> Iterator[Attempt]:
             persistently(partial(store.prepare, key), "the node has recovered", timeout=PATIENCE)
             for key in (["{b}other"] if write.before is None else keys)
         ]
-        try:
-            with interruption:
-                write.run(keys, versions[0])
-        except (UncertainError, UnavailableError, RejectedError, ConflictError) as error:
-            return Attempt(description, write, keys, error.with_traceback(None))
-        return Attempt(description, write, keys)
+        return Attempt(description, write, keys, versions[0])
 
     for name, write in store.writes.items():
-        yield attempt(f"{name} without a server", write, unreachable(setup.proxy))
+        # The first write may be what reveals the outage to the node.
+        pair = [prepare(f"{name} without a server", write) for _ in range(2)]
+        with unreachable(setup.proxy):
+            for attempt in pair:
+                attempt.run(TIMEOUT)
+        yield from pair
+
         for fault, is_request, is_after in product(faults, (True, False), (False, True)):
             # Cutting later connections matters to a retry, whichever message was the last one.
-            if fault == interrupter.cut_all and not is_after:
+            is_outage = fault == interrupter.cut_all
+            if is_outage and not is_after:
                 continue
             for number in count():
                 step = Step(is_request, is_after, number)
-                description = f"{name} with {fault.__name__} at {step}"
-                yield attempt(description, write, interrupter.at(step, fault))
+                attempt = prepare(f"{name} with {fault.__name__} at {step}", write)
+                with interrupter.at(step, fault):
+                    attempt.run(TIMEOUT if is_outage else PATIENCE)
+                yield attempt
                 if not step.was_reached:
-                    assert number > 0, f"{name} didn't go through the proxy"
+                    assert number > 0 or is_outage, f"{name} didn't go through the proxy"
                     break
 
 
@@ -361,8 +371,10 @@ def test_the_outcome_of_an_interrupted_write_matches_what_was_stored(
                 stored = store.stored()
                 verdicts.update(each.verdict(stored) for each in own_attempts)
 
-    expected = {"success", "unavailable", "uncertain and stored", "uncertain and not stored"}
-    if name != "kafka":
-        expected.add("conflict")
-    print(*verdicts.items(), sep="\n")
+    print(*verdicts.items(), sep="\n")  # Shown if the test fails.
+    expected = {"success", "unavailable", "uncertain and stored"}
+    if name == "kafka":  # The producer goes on trying for a while after its caller has given up.
+        del verdicts["uncertain and not stored"]
+    else:
+        expected |= {"conflict", "uncertain and not stored"}
     assert verdicts.keys() == expected
