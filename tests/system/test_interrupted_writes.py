@@ -346,7 +346,7 @@ def attempts_on(store: Store, setup: Setup) -> Iterator[Attempt]:
                     attempt.run(TIMEOUT if is_outage else PATIENCE)
                 yield attempt
                 if not step.was_reached:
-                    assert number > 0 or is_outage, f"{name} didn't go through the proxy"
+                    assert number > 0 or is_outage, f"{step} wasn't reached: {attempt.error!r}"
                     break
 
 

@@ -244,8 +244,8 @@ def failed_order(**urls: str) -> None:
 def test_zipkin_receives_a_failed_trace_once(server: Server) -> None:
     failed_order(zipkin=f"{server.address}/api/v2/spans")
 
-    eventually(lambda: server.requests, "the trace is sent")
-    ((path, content_type, body),) = server.requests
+    eventually(lambda: server.requests[1:], "the trace follows the check at startup")
+    _, (path, content_type, body) = server.requests
     assert (path, content_type) == ("/api/v2/spans", "application/json")
     spans = msgspec.json.decode(body, type=list[ZipkinSpan])
     assert [(span.name, span.kind) for span in spans] == [
