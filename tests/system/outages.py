@@ -46,7 +46,7 @@ def node_on(url: str) -> Iterator[blocking.Node]:
         if kind_of(url) == "table":
             node.db.serve("shop", url)
             # An open circuit would hide the adapter's errors.
-            node.router.apply("db.*", Policy(breaker=None))
+            node.router.apply("db.shop.*", Policy(breaker=None))
         yield node
 
 
