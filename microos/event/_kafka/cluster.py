@@ -640,4 +640,7 @@ def _count_brokers(metadata: ClusterMetadata) -> int:
 def poll(consumer: Consumer, timeout: float) -> list[Any]:
     """Return the records that have arrived. `consume` alone would wait for a full batch."""
     first = consumer.poll(timeout)
-    return [] if first is None else [first, *consumer.consume(limits.EVENTS_PENDING, 0)]
+    messages = [] if first is None else [first, *consumer.consume(limits.EVENTS_PENDING, 0)]
+    # A reader never joins its group, so it needs no right to it. librdkafka looks it up anyway.
+    denied = KafkaError.GROUP_AUTHORIZATION_FAILED
+    return [each for each in messages if not (error := each.error()) or error.code() != denied]
