@@ -211,8 +211,7 @@ class PrimaryCheck:
         Otherwise no node would see the new timeline while the former primary comes first in the
         URL, and accepts connections.
         """
-        has_others = "," in f"{options.get('host')}{options.get('hostaddr')}"
-        if has_others and time.monotonic() >= self._next_survey:
+        if time.monotonic() >= self._next_survey:
             self._next_survey = time.monotonic() + SURVEY_INTERVAL
             for host_options in _each_host(options):
                 with suppress(Exception):  # Standbys refuse us.
@@ -289,11 +288,7 @@ class PrimaryCheck:
 
 
 def _each_host(options: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the options for each host and each of its addresses, if there are several."""
-    import psycopg
-
-    try:
-        attempts = psycopg.conninfo.conninfo_attempts(options)
-    except psycopg.Error:  # No name resolves.
-        return []
-    return [dict(each) for each in attempts] if len(attempts) > 1 else []
+    """Return the options for each host, if there are several. A single port applies to all."""
+    names = [name for name in ("host", "hostaddr", "port") if "," in str(options.get(name))]
+    hosts = zip(*(str(options[name]).split(",") for name in names), strict=False)
+    return [{**options, **dict(zip(names, values, strict=True))} for values in hosts]
