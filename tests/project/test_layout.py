@@ -111,8 +111,10 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
             continue  # The API and the integration share them, and each checks for Starlette first.
         if module(path) in ("microos.http._peering", "microos.http._pools"):
             continue  # They are parts of the application, which needs the same distributions.
-        if module(path).startswith("microos.kv._engines.redis_"):
-            continue  # They are parts of the backend, and only it imports them.
+        if module(path).startswith(
+            ("microos.kv._engines.redis_", "microos.kv._engines.postgresql_")
+        ):
+            continue  # They are parts of a backend, and only it imports them.
         for top in {name.split(".")[0] for name in imports(path)}:
             if top not in sys.stdlib_module_names | REQUIRED | {"microos"}:
                 package = module(path) if module(path) in INTEGRATIONS else unit(path)

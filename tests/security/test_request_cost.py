@@ -372,7 +372,7 @@ EXEMPT = {
         AddPeering AddSigningKey Deregister DiscardDeadLetters ExchangeCode IssueCode
         ForgetProvided RecordProvided RecordRejection RefreshLogin Register RemovePeering
         ForgetTimelines RecordBucketMarker RecordTimeline SealDurableBucket
-        ListDeadLetters ResolveDeadLetters ResolveFailing RevokeAccess
+        ListDeadLetters ResolveDeadLetters ResolveFailing RevokeAccess UpdateBrokerState
     """,
     "only a restore submits it, which replaces the whole state and has a size limit of its own": """
         BeginUpload DropUpload PauseWrites RestoreBackup UploadPiece
