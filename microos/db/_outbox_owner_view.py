@@ -7,8 +7,11 @@ the owner is a constant view beside the table, which doesn't depend on it:
     CREATE VIEW microos_event_outbox_owner AS SELECT '5f0c…' AS cluster_id
 
 A database user who is denied that stores a row in the table itself, at `OWNER_POSITION`. This is
-the last resort, because whoever counts the waiting rows sees it too. It takes precedence, since its
-writer may have been unable to replace the view.
+the last resort, because whoever waits for the table to be empty sees it too. It takes precedence,
+since its writer may have been unable to replace the view.
+
+Every user must be able to read the owner, or one would claim a table that is taken. MySQL doesn't
+even tell a user with grants for single tables whether a view exists, so there we only use the row.
 """
 
 from __future__ import annotations
@@ -26,10 +29,11 @@ OWNER_TOPIC = -1
 NAME_BYTES_MAX = 63
 """PostgreSQL truncates longer names."""
 
-DENIED = ("42501", 1044, 1142, 1227)
-"""PostgreSQL's SQLSTATE and MySQL's error numbers for a missing privilege."""
+DENIED = "42501"
+"""PostgreSQL's SQLSTATE for a missing privilege."""
 
-MYSQL_NO_SUCH_TABLE = 1146
+WITH_VIEW = ("postgresql", "sqlite")
+"""The dialects whose catalog shows a view's definition to every user."""
 
 # The catalog needs no grant from the view's creator. The schema is the table's, because an earlier
 # one on the search path may differ between users.
@@ -42,13 +46,17 @@ POSTGRESQL_VIEW = """
 
 def drop_view(table: sa.Table, connection: sa.Connection, **_: Any) -> None:
     """Forget the owner when SQLAlchemy drops the table, as a test's `drop_all` does."""
-    connection.execute(sa.DDL(f"DROP VIEW IF EXISTS {_full_name(table, connection)}"))
+    if connection.dialect.name in WITH_VIEW:
+        connection.execute(sa.DDL(f"DROP VIEW IF EXISTS {_full_name(table, connection)}"))
 
 
 def read_owner(connections: SQLConnections, table: sa.Table) -> str:
     """See `OwnerRecord`. This blocks, and raises the driver's exceptions."""
     with connections.connect() as connection:
-        return _read_row(table, connection) or _read_view(table, connection)[1]
+        owner = _read_row(table, connection)
+        if owner or connection.dialect.name not in WITH_VIEW:
+            return owner
+        return _read_view(table, connection)[1]
 
 
 def write_owner(
@@ -58,13 +66,12 @@ def write_owner(
     try:
         try:
             with connections.transaction() as connection:
-                _write_existing_row_or_view(table, connection, cluster_id, replaces=replaces)
+                _write(table, connection, cluster_id, replaces=replaces)
         except connections.driver.Error as error:
-            if _code_of(error) not in DENIED:
+            if _code_of(error) != DENIED:
                 raise
-            row = {"position": OWNER_POSITION, "topic": OWNER_TOPIC, "record": b""}
             with connections.transaction() as connection:
-                connection.execute(table.insert().inline(), {**row, "id": cluster_id})
+                _insert_row(table, connection, cluster_id)
     except connections.driver.Error:
         # Each database has its own errors for losing a race to create the view or the row.
         owner = read_owner(connections, table)
@@ -73,13 +80,14 @@ def write_owner(
             raise
 
 
-def _write_existing_row_or_view(
-    table: sa.Table, connection: sa.Connection, cluster_id: str, *, replaces: bool
-) -> None:
+def _write(table: sa.Table, connection: sa.Connection, cluster_id: str, *, replaces: bool) -> None:
     if _read_row(table, connection):
         if replaces:
             update = table.update().where(table.c.position == OWNER_POSITION)
             connection.execute(update.values(id=cluster_id))
+        return
+    if connection.dialect.name not in WITH_VIEW:
+        _insert_row(table, connection, cluster_id)
         return
 
     view, owner = _read_view(table, connection)
@@ -90,9 +98,12 @@ def _write_existing_row_or_view(
         connection.exec_driver_sql(f"DROP VIEW {view}")
     elif owner:
         create = "CREATE OR REPLACE"
-    if connection.dialect.name == "mysql":
-        create += " SQL SECURITY INVOKER"  # Otherwise, it would break if its creator were dropped.
     connection.exec_driver_sql(f"{create} VIEW {view} AS SELECT '{cluster_id}' AS cluster_id")
+
+
+def _insert_row(table: sa.Table, connection: sa.Connection, cluster_id: str) -> None:
+    row = {"position": OWNER_POSITION, "id": cluster_id, "topic": OWNER_TOPIC, "record": b""}
+    connection.execute(table.insert().inline(), row)
 
 
 def _read_row(table: sa.Table, connection: sa.Connection) -> str:
@@ -109,17 +120,9 @@ def _read_view(table: sa.Table, connection: sa.Connection) -> tuple[str, str]:
         names = {"table": preparer.format_table(table), "view": name}
         schema, text = connection.execute(sa.text(POSTGRESQL_VIEW), names).one()
         view = f"{schema}.{preparer.quote(name)}"
-    elif connection.dialect.name == "sqlite":
+    else:
         query = "SELECT sql FROM sqlite_master WHERE type = 'view' AND name = ? COLLATE NOCASE"
         text = connection.exec_driver_sql(query, (name,)).scalar()
-    else:
-        try:
-            text = connection.exec_driver_sql(f"SELECT quote(cluster_id) FROM {view}").scalar()
-        except sa.exc.DBAPIError as error:
-            # MySQL doesn't tell a user with grants for single tables whether any other exists.
-            if _code_of(error.orig) not in (MYSQL_NO_SUCH_TABLE, *DENIED):
-                raise
-            text = None
     match = re.search("'([0-9a-f]+)'", text or "")
     return view, match[1] if match else ""
 

@@ -9,13 +9,14 @@ owner, which relays all of its rows, whoever wrote them.
 | this cluster | any | relays |
 | another cluster | any | leaves the table alone, until `microos db adopt` |
 | none | a script's (`db/_application.py`) | leaves the table alone |
+| none | a test's, with durable voters | relays, but claims nothing |
 | none | an application with durable voters | claims the table, and relays |
 | none | an application that has waived data directories | relays, but claims nothing |
 | none | any other application | leaves the table alone |
 
-A cluster without data directories, such as a test's, has another ID at each start, so its claim
-would lock out its own successor. A restore and a quorum recovery keep a cluster's ID, whereas a new
-cluster has its own, whatever backup it restores.
+A cluster without data directories has another ID at each start, and so does a test's with temporary
+ones, so a claim would lock out its own successor. A restore and a quorum recovery keep a cluster's
+ID, whereas a new cluster has its own, whatever backup it restores.
 
 A relay checks the owner after it has read rows, and again before it changes them. So it never takes
 a row that was committed after an adoption. Both clusters may get the page that was under way.
@@ -225,6 +226,8 @@ class OutboxOwnership:
                     "give them one with MICROOS_DATA_DIR, or accept that a restart loses events "
                     "and tasks by setting `kv.require_data_dir` to false",
                 )
+            if self._owners.kernel.runtime.is_test:
+                return None
             # Another cluster may be claiming the table too, so see who has won.
             await self._record.write_owner(cluster_id, replaces=False)
             owner = await self._record.read_owner()

@@ -49,7 +49,8 @@ def outbox_table(metadata: sa.MetaData, name: str = "microos_event_outbox") -> s
     """Add the outbox table to your SQLAlchemy metadata, and return it for `Databases.outbox`.
 
     microos never creates this table. Alembic's autogenerate and `metadata.create_all` pick it up
-    like any of your own. The cluster that relays it records its ID in the view `NAME_owner`.
+    like any of your own. The cluster that relays it records its ID in the view `NAME_owner`, or
+    else in a row with the position -1.
 
     Args:
         metadata: Your application's metadata, such as `Base.metadata` or `SQLModel.metadata`.

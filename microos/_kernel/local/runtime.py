@@ -20,6 +20,7 @@ import msgspec
 import trio
 
 from microos._base.process.platform import has_network_namespaces, raise_descriptor_limit
+from microos._base.process.test_runs import current_test_run
 from microos._base.security.user_credential import UserCredential, is_own_data_dir
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.process_metrics import cpu_time
@@ -82,6 +83,8 @@ class Runtime(msgspec.Struct, frozen=True):
     """The process ID, or 0 in the simulator."""
     user_credential: UserCredential | None = None
     """Identifies the user of this process. Only a simulated machine can do without one."""
+    is_test: bool = False
+    """Whether a test has opened this node. A simulated one behaves as in production."""
 
 
 def system(
@@ -141,6 +144,7 @@ def system(
         host_name=os.uname().nodename,
         pid=os.getpid(),
         user_credential=UserCredential.of_this_process(data_dir),
+        is_test=current_test_run() is not None,
     )
 
 

@@ -7,6 +7,13 @@ from typing import Any
 from django.db import models
 
 
+class WaitingRows(models.Manager):  # type: ignore[misc]
+    """Hides the row that may name the table's owner, which `dumpdata` would put into fixtures."""
+
+    def get_queryset(self) -> Any:
+        return super().get_queryset().exclude(position=-1)
+
+
 class OutboxEntry(models.Model):  # type: ignore[misc]
     """A task or an event that is waiting for the relay."""
 
@@ -14,6 +21,8 @@ class OutboxEntry(models.Model):  # type: ignore[misc]
     id = models.CharField(max_length=32)
     topic = models.BigIntegerField()
     record = models.BinaryField()
+
+    objects = WaitingRows()
 
     class Meta:
         app_label = "microos"

@@ -20,6 +20,7 @@ import microos
 from microos import blocking
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of
+from microos._kernel.local import runtime
 from microos._node.internals import features_of
 from microos._node.startup.recover import recover
 from microos.db import _outbox_owners, outbox_table
@@ -43,6 +44,12 @@ def on(*kinds: str) -> pytest.MarkDecorator:
 def _check_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_outbox_owners, "RETRY_INTERVAL", 0.1)
     monkeypatch.setattr(_outbox_owners, "CHECK_INTERVAL", 0.5)
+
+
+@pytest.fixture
+def _as_in_production(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the nodes claim tables, which those of a test never do."""
+    monkeypatch.setattr(runtime, "current_test_run", lambda: None)
 
 
 @pytest.fixture
@@ -130,6 +137,7 @@ def without_ddl(engine: sa.Engine) -> sa.Engine:
 @pytest.mark.guarantee("databases", "Outboxes")
 @on("sqlite", "postgresql", "unusual_postgresql", "mariadb")
 @pytest.mark.parametrize("may_create_views", [True, False])
+@pytest.mark.usefixtures("_as_in_production")
 def test_only_the_owner_changes_rows_until_a_restored_cluster_adopts_the_table(
     engine: sa.Engine, tmp_path: Path, may_create_views: bool
 ) -> None:
@@ -140,7 +148,7 @@ def test_only_the_owner_changes_rows_until_a_restored_cluster_adopts_the_table(
         first.commit("a")
         first.expect("a")
         backup = first.node.backup()
-    assert len(rows(engine)) == (0 if may_create_views else 1)
+    assert len(rows(engine)) == (0 if may_create_views and engine.name != "mysql" else 1)
     with engine.connect() as connection:
         assert compare_metadata(MigrationContext.configure(connection), METADATA) == []
 
@@ -167,6 +175,31 @@ def test_only_the_owner_changes_rows_until_a_restored_cluster_adopts_the_table(
             assert second.advice() == []
 
 
+@on("postgresql", "mariadb")
+@pytest.mark.usefixtures("_as_in_production")
+def test_a_user_with_grants_on_the_table_alone_sees_an_administrators_claim(
+    engine: sa.Engine, tmp_path: Path
+) -> None:
+    with application(engine, data_dir=tmp_path / "first") as first:
+        first.commit("a")
+        first.expect("a")
+    with application(without_ddl(engine), data_dir=tmp_path / "second") as second:
+        second.commit("b")
+        eventually(second.advice, "doctor reports the outbox")
+    with application(engine, data_dir=tmp_path / "first") as first:
+        first.expect("a", "b")
+
+
+def test_a_test_claims_nothing_although_it_has_a_data_directory(
+    engine: sa.Engine, tmp_path: Path
+) -> None:
+    for name in ("a", "b"):
+        with application(engine, data_dir=tmp_path / name) as test:
+            test.commit(name)
+            test.expect(name)
+
+
+@pytest.mark.usefixtures("_as_in_production")
 def test_a_cluster_without_data_directories_claims_nothing(engine: sa.Engine) -> None:
     with application(engine, kv={"require_data_dir": True}) as stray:
         stray.commit("a")
@@ -179,6 +212,7 @@ def test_a_cluster_without_data_directories_claims_nothing(engine: sa.Engine) ->
         next_test.expect("b")
 
 
+@pytest.mark.usefixtures("_as_in_production")
 def test_a_recovered_cluster_keeps_its_table(engine: sa.Engine, tmp_path: Path) -> None:
     with application(engine, data_dir=tmp_path / "data") as before:
         before.commit("a")
@@ -192,6 +226,7 @@ def test_a_recovered_cluster_keeps_its_table(engine: sa.Engine, tmp_path: Path) 
 
 
 @on("sqlite", "postgresql", "mariadb")
+@pytest.mark.usefixtures("_as_in_production")
 def test_a_table_that_is_created_again_has_no_owner(engine: sa.Engine, tmp_path: Path) -> None:
     for name in ("a", "b"):
         with application(engine, data_dir=tmp_path / name) as test:
