@@ -3,7 +3,8 @@
 A developer's shell exports MICROOS_DATA_DIR, and the project has a `microos.toml`, so a test that
 starts the application would join the development server, or production, or overwrite its keys on an
 external engine. In a process that is running tests, a setting that leads to a cluster or an engine
-is therefore ignored if its value was inherited. Whatever the test sets up itself still applies:
+is therefore ignored if its value was inherited. Under pytest, that includes the variables that were
+set on import, as `load_dotenv` does. Whatever a test or fixture sets up itself still applies:
 arguments, variables, files and subprocesses. A node that is left without a data directory accepts
 tasks and other durable work all the same, unless `kv.require_data_dir` is set.
 
@@ -27,6 +28,7 @@ from microos._base.python.fields import (
     setting_types,
 )
 from microos.settings import Settings
+from microos.settings._settings import was_argument
 from microos.settings._sources import DEFAULT_FILE, read_environment, read_file
 
 LEADS_TO_A_CLUSTER = (
@@ -72,9 +74,10 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
 
     # A test may add a bucket of its own to `kv.backends`, so its items are judged one by one.
     theirs = [item for name, items in at_start if name == _BACKENDS for item in items]
+    theirs = [item for item in theirs if not was_argument(settings, _BACKENDS, item)]
     changes["kv"] = {"backends": tuple(each for each in settings.kv.backends if each not in theirs)}
     for name in LEADS_TO_AN_ENGINE:
-        if name in inherited:
+        if name in inherited and not was_argument(settings, name, get_field(settings, name)):
             section, field = name.split(".")
             changes.setdefault(section, {})[field] = ""
 
@@ -105,7 +108,9 @@ def is_part_of(run: RunOrigin, pid: int) -> bool:
 def _values_at_start(run: RunOrigin) -> list[tuple[str, Any]]:
     """Return the relevant settings with which this process was started, from each source."""
     errors: list[str] = []  # `Settings.load` reports them.
-    sources = [read_environment(run.environment, _TYPES)]
+    sources = [
+        read_environment(each, _TYPES) for each in (run.environment, run.imported_environment)
+    ]
     if os.path.isfile(DEFAULT_FILE) and DEFAULT_FILE.stat().st_mtime < run.time:
         sources.append(read_file(None, errors))
     values = []

@@ -62,7 +62,7 @@ from microos.settings._trace import TraceSettings
 _SEEDS_MAX = 64
 
 
-class Settings(Section, frozen=True, kw_only=True):
+class Settings(Section, frozen=True, kw_only=True, dict=True):
     """The immutable settings of one node.
 
     Use `load` to read settings from a file and the environment, or start from one of the presets
@@ -196,11 +196,13 @@ class Settings(Section, frozen=True, kw_only=True):
     """Distributed tracing."""
 
     def __post_init__(self) -> None:
-        plain, sections = split_by_section(_convert_all(flatten(asdict(self), "")))
+        given = flatten(asdict(self), "")
+        plain, sections = split_by_section(_convert_all(given))
         for name, value in plain.items():
             force_setattr(self, name, value)
         for name, kind in _SECTIONS.items():
             force_setattr(self, name, kind(**sections.get(name, {})))
+        _record_arguments(self, given)
 
     @classmethod
     def local(cls, **changes: Any) -> "Settings":
@@ -279,6 +281,7 @@ class Settings(Section, frozen=True, kw_only=True):
         errors += settings._validation_errors()
         if errors:
             raise SettingsError(errors)
+        _record_arguments(settings, flatten(arguments, ""))
         return settings
 
     def replace(self, **changes: Any) -> "Settings":
@@ -291,7 +294,9 @@ class Settings(Section, frozen=True, kw_only=True):
         Raises:
             SettingsError: If any values are invalid. The error lists all of them.
         """
-        settings: Settings = replace_fields(self, _convert_all(flatten(changes, "")))
+        given = flatten(changes, "")
+        settings: Settings = replace_fields(self, _convert_all(given))
+        _record_arguments(settings, given, original=self)
         return settings
 
     def validate(self) -> None:
@@ -327,6 +332,34 @@ class Settings(Section, frozen=True, kw_only=True):
 
 
 # What follows from the settings. These aren't methods, because they aren't part of the public API.
+
+
+def was_argument(settings: Settings, name: str, value: object) -> bool:
+    """Return whether code has passed this value, or this item of a list, for a section's field.
+
+    Tests ignore a value that the environment has too, unless it was (`_hosting/isolation.py`).
+    """
+    return (name, value) in vars(settings).get("arguments", ())
+
+
+def _record_arguments(
+    settings: Settings, given: Mapping[str, SourcedValue], original: Settings | None = None
+) -> None:
+    # This is no field, because it must not affect how settings compare or are encoded.
+    earlier = [] if original is None else vars(original).get("arguments", [])
+    arguments = list(earlier)
+    for name, item in given.items():
+        # A section object, or a list that is being extended, carries along what was loaded.
+        if item.is_from_section or "." not in name:
+            continue
+        value = get_field(settings, name)
+        if isinstance(value, tuple):
+            carried = () if original is None else get_field(original, name)
+            pairs = [(name, each) for each in value if each not in carried]
+        else:
+            pairs = [(name, value)]
+        arguments += [pair for pair in pairs if pair not in arguments]
+    vars(settings)["arguments"] = arguments
 
 
 def client_settings(settings: Settings) -> Settings:

@@ -23,6 +23,8 @@ from typing import Any
 
 import pytest
 
+from microos._base.process.test_runs import record_imported_environment
+
 LOOP_SCOPES = ("function", "class", "module", "package", "session")
 
 
@@ -51,6 +53,11 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
         sys.meta_path[:] = [each for each in sys.meta_path if each is not hook]
 
     early_config.add_cleanup(remove)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the tests away from what the application has put into the environment on import."""
+    record_imported_environment()
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -19,13 +19,15 @@ class RunOrigin(NamedTuple):
     pid: int
     time: float
     environment: dict[str, str]
+    imported_environment: dict[str, str]
+    """The variables once the tests, and with them the application, have been imported."""
 
 
-_OWN_ORIGIN = RunOrigin(
-    os.getpid(),
-    time.time(),
-    {name: value for name, value in os.environ.items() if name.startswith("MICROOS_")},
-)
+def _variables() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if name.startswith("MICROOS_")}
+
+
+_OWN_ORIGIN = RunOrigin(os.getpid(), time.time(), _variables(), {})
 
 _joined: list[RunOrigin] = []
 """Holds the parent's test run, in a task's child process."""
@@ -38,6 +40,11 @@ RUNNERS = (
     "unittest.suite",
 )
 """The modules that collect or run tests."""
+
+
+def record_imported_environment() -> None:
+    """Count the current variables as inherited too, since imports may have loaded a `.env` file."""
+    _OWN_ORIGIN.imported_environment.update(_variables())
 
 
 def join_test_run(run: RunOrigin) -> None:

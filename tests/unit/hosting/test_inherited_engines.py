@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -10,6 +13,7 @@ import pytest
 import microos
 from microos._base.process import test_runs
 from microos._hosting.isolation import without_application
+from tests.support.processes import TIMEOUT
 
 # Nothing connects to these.
 LIVE = "redis://127.0.0.1:1/0"
@@ -30,8 +34,25 @@ VARIABLES = {
     "MICROOS_EVENT__BACKEND": KAFKA,
 }
 
+LOADS_VARIABLES_ON_IMPORT = f"""
+import os
+import microos
+from microos._hosting.isolation import without_application
 
-@pytest.fixture(autouse=True, params=["file", "environment"])
+os.environ.update({VARIABLES!r}, MICROOS_SEEDS="127.0.0.1:1")
+
+def test_they_are_ignored():
+    settings = without_application(microos.Settings.load())
+    assert (settings.kv.backend, settings.kv.backends, settings.event.backend) == ("", (), "")
+    assert settings.seeds == ()
+
+def test_its_own_variable_applies(monkeypatch):
+    monkeypatch.setenv("MICROOS_KV__BACKEND", "{OWN}")
+    assert without_application(microos.Settings.load()).kv.backend == "{OWN}"
+"""
+
+
+@pytest.fixture(params=["file", "environment"])
 def _inherit(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -45,6 +66,7 @@ def _inherit(
     monkeypatch.setattr(test_runs, "_OWN_ORIGIN", origin)
 
 
+@pytest.mark.usefixtures("_inherit")
 def test_inherited_engines_are_ignored() -> None:
     loaded = microos.Settings.load()
     assert (loaded.kv.backend, loaded.event.backend) == (LIVE, KAFKA)
@@ -54,6 +76,7 @@ def test_inherited_engines_are_ignored() -> None:
     assert (settings.kv.backend, settings.kv.backends, settings.event.backend) == ("", (), "")
 
 
+@pytest.mark.usefixtures("_inherit")
 def test_a_test_keeps_the_engines_that_it_names() -> None:
     loaded = microos.Settings.load(kv={"backend": OWN})
     loaded = loaded.replace(kv={"backends": (*loaded.kv.backends, f"carts={OWN}")})
@@ -61,3 +84,35 @@ def test_a_test_keeps_the_engines_that_it_names() -> None:
     settings = without_application(loaded)
 
     assert (settings.kv.backend, settings.kv.backends) == (OWN, (f"carts={OWN}",))
+
+
+@pytest.mark.usefixtures("_inherit")
+@pytest.mark.parametrize("build", [microos.Settings, microos.Settings.local, microos.Settings.load])
+def test_an_argument_applies_although_the_same_engine_was_inherited(
+    build: Callable[..., microos.Settings],
+) -> None:
+    named = build(kv={"backend": LIVE, "backends": {"stock": LIVE}}).replace(name="shop")
+
+    settings = without_application(named)
+
+    assert (settings.kv.backend, settings.kv.backends) == (LIVE, (f"stock={LIVE}",))
+    assert settings.event.backend == ""
+
+
+@pytest.mark.usefixtures("_inherit")
+def test_passing_a_loaded_section_on_names_no_engine() -> None:
+    settings = without_application(microos.Settings.local(kv=microos.Settings.load().kv))
+
+    assert (settings.kv.backend, settings.kv.backends) == ("", ())
+
+
+@pytest.mark.slow
+def test_variables_that_are_set_on_import_count_as_inherited(tmp_path: Path) -> None:
+    (tmp_path / "test_shop.py").write_text(LOADS_VARIABLES_ON_IMPORT)
+
+    command = [sys.executable, "-m", "pytest", "-q"]
+    result = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
+
+    assert "2 passed" in result.stdout, result.stdout
