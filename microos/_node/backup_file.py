@@ -26,6 +26,7 @@ from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.closed import ClosedChunk
 from microos.event._log.state_machine import EventStateMachine
 from microos.kv._durable.state_machine import DurableNames, DurableStateMachine
+from microos.kv._engines.primaries import TimelineStateMachine
 from microos.raft.entry import SnapshotMark
 from microos.raft.state_machine import StateMachine
 from microos.task._audit import TaskAuditStateMachine
@@ -37,6 +38,7 @@ _ON_EVERY_NODE = (
     RegistryStateMachine,
     PeeringStateMachine,
     TaskAuditStateMachine,
+    TimelineStateMachine,
 )
 ON_EVERY_NODE = tuple(each.number for each in _ON_EVERY_NODE)
 """The state machines that every backup has, because even a client can supply them."""

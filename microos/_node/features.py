@@ -128,6 +128,7 @@ class Features:
     messages: MessageBus
     metric_reporter: MetricReporter
     peering: Peerings
+    primaries: Primaries
     registry: Registry
     task_auditor: TaskAuditor
     task_children: ChildProcesses | None
@@ -332,6 +333,7 @@ def build_features(
         messages=messages,
         metric_reporter=metric_reporter,
         peering=peering,
+        primaries=primaries,
         registry=registry,
         task_auditor=task_auditor,
         task_children=task_children,

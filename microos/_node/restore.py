@@ -53,6 +53,7 @@ from microos.event._log.chunk import EventFilter
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._restore import GROUP_TOPICS, LogChoice, LogComparison
 from microos.event._store import GAP
+from microos.kv._engines.primaries import TimelineStateMachine
 from microos.raft.composite import SYSTEM, CompositeStateMachine
 from microos.raft.configuration import voters
 from microos.raft.entry import CommandStamp
@@ -182,6 +183,7 @@ async def _plan(
             is_own=source == kernel.local.cluster_id.hex(),
             running=dict(features.peering.state_machine.peerings),
             subscriptions=_subscriptions(features),
+            timelines=features.primaries.state_machine.highest,
             choice=choice,
             by=EventOperator(clock.wall(), kernel.access.actor(), kernel.name),
         )
@@ -261,6 +263,7 @@ def _adapt(
     is_own: bool,
     running: dict[str, Peering],
     subscriptions: dict[str, Subscription],
+    timelines: dict[tuple[str, str], int],
     choice: LogChoice,
     by: EventOperator,
 ) -> _Plan:
@@ -271,6 +274,7 @@ def _adapt(
         source: The ID of the cluster that was backed up.
         is_own: Whether that is this cluster.
         running, subscriptions: The peerings and the groups that this cluster has now.
+        timelines: The PostgreSQL timelines that it knows of. A restore undoes no failover.
         choice: Which event log the cluster is to have.
         by: Who restores the backup, and when.
 
@@ -305,6 +309,8 @@ def _adapt(
                     "and start the consumers of these before you publish)",
                 )
             copy.expect_missing_letters(file.header.complete_until)
+        elif isinstance(copy, TimelineStateMachine):
+            copy.merge(timelines)
         elif isinstance(copy, AuthStateMachine):
             # As part of the restored state, the record exists exactly if the restore has happened.
             details = f"from entry {mark.index} of epoch {file.header.epoch}"

@@ -149,6 +149,12 @@ class Buckets:
                 unmoved.append(name)
         return unmoved
 
+    async def lost(self, wait: float) -> tuple[str, ...]:
+        """Return the durable buckets that refuse to answer, because an engine lacks their data."""
+        if self._engines is None:
+            return ()
+        return self.visible(await self._engines.lost_buckets(self.durable.declared, wait))
+
     async def names(self, wait: float, problems: list[str] | None = None) -> list[str]:
         """Return the names of the non-empty buckets, as described in `Kv.buckets`."""
         deadline = self.driver.deadline_after(wait)

@@ -375,6 +375,24 @@ def _check_unmoved_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
+def _check_lost_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    for name in snapshot.lost_buckets:
+        yield Finding(
+            "lost_bucket",
+            "critical",
+            kind="cluster",
+            subject=name,
+            problem=(
+                f"every operation on the durable bucket {name} fails, because its engine doesn't "
+                "have the data that the cluster has recorded"
+            ),
+            advice=(
+                "correct `kv.backend` or `kv.backends`, or restore the server's data; to go on "
+                f"with only the keys that it has, run `microos kv move {name} engine --discard`"
+            ),
+        )
+
+
 def _check_durable_quota(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     used = snapshot.durable.size
     quota = snapshot.durable.quota
@@ -859,6 +877,7 @@ NODE_RULES = (
     _check_engines,
     _check_backends,
     _check_unmoved_buckets,
+    _check_lost_buckets,
     _check_outboxes,
 )
 RISK_RULES = (

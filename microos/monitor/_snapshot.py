@@ -166,6 +166,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     durable: DurableUsage = DurableUsage()
     unmoved_buckets: tuple[str, ...] = ()
     """The buckets with keys in the cluster that this node's settings assign to an engine."""
+    lost_buckets: tuple[str, ...] = ()
+    """The durable buckets whose data isn't on the server in this node's settings."""
     loss: DataLoss | None = None
     """The last loss of in-memory data, if it was recent."""
     loss_window: float = DATA_LOSS_WINDOW
@@ -354,6 +356,7 @@ class _SnapshotReader:
             buckets = self._node.buckets
             self._fields["unmoved_buckets"] = tuple(filter(buckets.is_external, usage.buckets))
             self._fields["unmoved_buckets"] += (*await buckets.unmoved_in_memory(self._timeout),)
+            self._fields["lost_buckets"] = await buckets.lost(self._timeout / 2)
 
     async def _read_checks(self) -> None:
         failing = await self._node.reports.failing_checks(self._timeout)

@@ -21,8 +21,8 @@ Invariants:
 - A key is *contended* for a while after an update of it has lost a race. Its increments are then
   turned away, and its updates queue for their turns (`store.py`). An increment can't conflict,
   so a busy counter would otherwise starve every `update` and `expire` of that key.
-- A bucket is sealed during a move, and after one to an engine. A node checks a
-  bucket's location before it submits a write, which could otherwise arrive after the move.
+- A bucket is sealed before its location stops being the cluster. A node checks the location before
+  it submits a write, which could otherwise arrive after the change.
 
 Threads: node only.
 """
@@ -125,6 +125,8 @@ class DurableTick(msgspec.Struct, frozen=True, array_like=True, tag=2):
 class SealDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=6):
     bucket: _Bucket
     is_sealed: bool
+    if_empty: bool = False
+    """Whether to change nothing, and report a conflict, if the bucket has keys."""
 
 
 class DurableWritten(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -283,6 +285,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         return DurableWritten(self.revision) if is_applied else TtlClockPaused()
 
     def _seal(self, command: SealDurableBucket) -> Result:
+        if command.if_empty and (names := self.scan(command.bucket.encode() + SEPARATOR, b"", 1)):
+            return DurableConflict(version_of(self._entries[names[0]]))
         self._sealed.pop(command.bucket.encode(), None)
         if command.is_sealed:
             self._sealed[command.bucket.encode()] = None
@@ -300,7 +304,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             if bucket in self._sealed:
                 raise UnavailableError(
                     f"nothing was written, because bucket {bucket.decode()!r} is being moved; "
-                    "let `microos kv move` finish, or run it again",
+                    "let `microos kv move` finish, or run it again. If the bucket is empty and is "
+                    f"to stay here, run `microos kv move {bucket.decode()} cluster --discard`",
                     reason="misplaced",
                 )
 
@@ -544,7 +549,7 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         """The location of each of those buckets whose keys aren't all in the cluster."""
         self.markers: dict[str, bytes] = {}
         """The version of the marker (`kv/_engines/markers.py`) of each of those, and of each
-        in-memory bucket whose move hasn't finished. Any thread may look one up."""
+        other bucket whose move hasn't finished. Any thread may look one up."""
         self.departures = 0
         """Increases whenever a bucket may have left an engine. It isn't replicated."""
 

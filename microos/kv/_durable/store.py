@@ -410,14 +410,23 @@ class DurableStore:
         """
         location = await self.current_location(bucket, deadline)
         is_empty = location is None or (
-            location == CLUSTER and bucket not in (await self.usage(deadline)).buckets
+            location == CLUSTER
+            and bucket not in self.declared.markers  # Or the engine has the leftovers of a move.
+            and bucket not in (await self.usage(deadline)).buckets
         )
         if is_empty:
             if mark is None:
                 return
             marker = await mark()
             try:
-                await self.declare(bucket, deadline, engine, location, marker)
+                # A node with other settings may be writing its first key to the cluster. The log
+                # puts that write either before the seal, which then fails, or after it.
+                seal = SealDurableBucket(bucket, is_sealed=True, if_empty=True)
+                timeout = deadline - self._clock.now()
+                result = await self._kernel.log.execute(DurableStateMachine, seal, timeout=timeout)
+                if isinstance(result, DurableConflict):
+                    raise unmoved_error(bucket, CLUSTER, expected=engine)
+                await self.declare(bucket, deadline, engine, CLUSTER, marker)
             except UncertainError as error:  # The caller's own operation hasn't begun.
                 raise NoQuorumError(f"nothing was written: {error}") from error
             location = await self.current_location(bucket, deadline)
@@ -436,7 +445,7 @@ class DurableStore:
         order to be durable again when it moves back. Version 0.6 recorded no locations, so we also
         keep the names that our own settings put on an engine.
         """
-        reserved = self.declared.names.difference(self.declared.external)
+        reserved = self.declared.names.difference(self.declared.external, self.declared.markers)
         unused = reserved.difference((await self.usage(deadline)).buckets)
         empty = [name for name in sorted(unused) if not self._is_external(name)]
         if released := tuple(empty[: limits.KV_BULK_KEYS]):

@@ -35,6 +35,7 @@ from microos.errors import (
 )
 from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
+from microos.kv._durable.state_machine import DurableNames
 from microos.kv._durable.store import DurableStore
 from microos.kv._engines.backend import COUNTER_MAX, BackendResult, missing_marker_error
 from microos.kv._engines.client import (
@@ -109,7 +110,7 @@ class BucketEngines:
         if url == "cluster":
             return None
         if url not in self._clients_by_url:
-            primary = self._primaries.check_for(setting, "microos kv move BUCKET engine --discard")
+            primary = self._primaries.check_for("kv", "microos kv move BUCKET engine --discard")
             self._clients_by_url[url] = EngineClient(self.kernel, setting, url, primary)
         engine_client = self._clients_by_url[url]
         self.kernel.engines.add(setting, url, engine_client.backend.ping)
@@ -178,6 +179,26 @@ class BucketEngines:
             # An engine may still hold the keys of a bucket that the settings now put elsewhere.
             buckets += [name for name in names if self.engine_client_of(name) is engine_client]
         return [name for name in buckets if is_visible(self.kernel.access, name)]
+
+    async def lost_buckets(self, declared: DurableNames, wait: float) -> list[str]:
+        """Return the durable buckets whose engines respond, but don't have their data."""
+        lost = []
+        for engine_client, markers in self.markers.items():
+            own = {
+                name: version
+                for name, version in declared.markers.items()
+                if self.engine_client_of(name) is engine_client
+            }
+            with suppress(MicroosError):  # The health checks report an engine that is down.
+                missing = await markers.missing(own, wait / len(self.markers))
+                # A move changes the marker, and may have begun or ended while we were asking.
+                lost += [
+                    name
+                    for name in missing
+                    if declared.location_of(name) == markers.kind
+                    and declared.markers.get(name) == own[name]
+                ]
+        return sorted(lost)
 
 
 def _precedence(assignment: str) -> tuple[bool, int]:
@@ -270,9 +291,15 @@ class EngineBucket(Bucket[T]):
     def _run_with_marker(
         self, path: DataPath | None, request: EngineRequest, marker: bytes | None, wait: float
     ) -> Awaitable[list[BackendResult]]:
+        # A handle without `durable=True` must not weaken a bucket that others rely on.
+        if isinstance(request, EngineWrite) and not request.is_durable and self._is_recorded():
+            request = msgspec.structs.replace(request, is_durable=True)
         if marker is not None:
             request = msgspec.structs.replace(request, marker=marker_of(self.name, marker))
         return self._engine_client.run(path, request, wait)
+
+    def _is_recorded(self) -> bool:
+        return self._store is not None and self.name in self._store.declared.names
 
     def _time_left(self, deadline: float) -> float:
         return max(0.0, deadline - self._clock.now())
@@ -310,7 +337,7 @@ class EngineBucket(Bucket[T]):
 
         async def mark() -> bytes | None:
             wait = self._time_left(deadline)
-            version = await markers.add(self.name, wait, is_durable=self._is_durable)
+            version = await markers.add(self.name, wait, is_durable=True)
             return version if markers.are_kept else None
 
         # A recorded location needs no quorum, which the engine's buckets must not depend on.

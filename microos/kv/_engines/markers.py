@@ -83,9 +83,12 @@ class BucketMarkers:
                 if found := await self.find(bucket, wait):
                     return found.version
 
-    async def seal(self, bucket: str, version: bytes, wait: float) -> bytes:
+    async def seal(
+        self, bucket: str, version: bytes, wait: float, *, is_durable: bool = False
+    ) -> bytes:
         """Return a marker's new version, which makes the operations that are under way fail."""
-        return await self._write(_write_of(bucket, encode(version), version), wait)
+        request = _write_of(bucket, encode(version), version)
+        return await self._write(replace(request, is_durable=is_durable), wait)
 
     async def remove(self, bucket: str, wait: float) -> None:
         await self._write(_write_of(bucket, None, None), wait)

@@ -1,17 +1,22 @@
 """Moves a bucket's keys between the cluster and an external engine, for `microos kv move`.
 
-Values are copied without being decoded, along with their remaining TTLs. A key is deleted from the
-source only after the destination has acknowledged it, and only if it hasn't changed meanwhile, so
-an interrupted move loses nothing and can be repeated.
+Values are copied without being decoded, along with their remaining TTLs. An interrupted move loses
+nothing, and can be repeated.
 
 Before the first key is copied, the cluster records the marker of the engine's data (`markers.py`),
-and every later step requires it. So a move can't be continued on a server that lacks the keys that
-have already been moved, or that never had the remaining ones.
+and every later step requires it. So a move can't be continued on an unrelated server.
 
-A durable bucket only answers at its recorded location (`DurableNames`). From then until the source
-is empty, that is neither end, because each has only some of the keys. The source is sealed too,
-against the writes that are under way. Nothing stops the writers of an in-memory bucket, so a move
-only ends with a pass over the source that finds no key.
+A durable bucket only answers at its recorded location (`DurableNames`), and moves in these steps:
+
+    record both ends, seal the source ─▶ copy ─▶ record the destination ─▶ delete the source's keys
+
+The source stays whole until the destination is, and a resumed move copies everything again, so it
+doesn't matter if either end has been restored meanwhile. Keys that the last step leaves behind are
+outdated, and every move begins by deleting them. The log says where they may be: in the cluster if
+the location is an engine, and on the engine if it is the cluster but a marker is still recorded.
+
+Nothing stops the writers of an in-memory bucket. So each of its keys is deleted as soon as it has
+been copied, unless it has changed, and the move ends with a pass over the source that finds no key.
 """
 
 from __future__ import annotations
@@ -113,9 +118,11 @@ class BucketMove:
         self._declared = buckets.durable.declared
         self._marker: bytes | None = None
         """The version that the engine's marker has, once `_close_source` has recorded it."""
+        self._is_durable = False
+        self._has_keys_to_copy = True
         self._passes = 0
         self._is_pass_final = False
-        """Whether the source was closed when this pass began, and has had no key since."""
+        """Whether the source was closed when this pass began, and has had no writer since."""
         self.source: Bucket[Any]
         self.destination: Bucket[Any]
         self._overwrite = overwrite
@@ -138,7 +145,11 @@ class BucketMove:
             )
         ends = self._buckets.ends_of_move(self._name, self._to_engine, durable)
         self.source, self.destination = ends
+        self._is_durable = any(isinstance(each, DurableBucket) for each in ends)
         await self._find_marker()
+        if location == self._engine or (location == CLUSTER and self._is_marker_recorded()):
+            self._has_keys_to_copy = not self._has_arrived()
+            await self._delete_leftovers(location)
         if location == CLUSTER and self._to_engine and not self._overwrite:
             await self._reject_former_home()
 
@@ -199,9 +210,12 @@ class BucketMove:
             raise missing_marker_error(name)
         self._marker = self._external.marker_of_move = marker
 
+    def _is_marker_recorded(self) -> bool:
+        return self._name in self._declared.markers
+
     def _is_source_closed(self) -> bool:
         # A concurrent move that finishes opens the bucket again.
-        is_recorded = self._name in self._declared.markers
+        is_recorded = self._is_marker_recorded()
         location = self._declared.location_of(self._name)
         return self._marker is not None and is_recorded and location in (None, self._both_ends)
 
@@ -209,7 +223,7 @@ class BucketMove:
         """Return whether the log needs no change, provided that the source is empty."""
         location = self._declared.location_of(self._name)
         if location is None:
-            return self._name not in self._declared.markers
+            return not self._is_marker_recorded()
         return location == (self._engine if self._to_engine else CLUSTER)
 
     async def _reject_former_home(self) -> None:
@@ -226,11 +240,16 @@ class BucketMove:
     async def move_batch(self) -> bool:
         """Move the next keys, or return False if there are none left."""
         with self._change:
-            batch = await self._next_batch()
+            if self._is_durable and self._marker is not None:
+                await self._require_location(self._both_ends)
+            batch = await self._next_batch() if self._has_keys_to_copy else []
             if not batch:
                 return False
             if not self._is_source_closed():
                 await self._close_source()
+                if self._is_durable:  # Its only pass must begin after the last write.
+                    self._rewind()
+                    batch = await self._next_batch()
             await self._move_concurrently(batch)
             return True
 
@@ -250,19 +269,65 @@ class BucketMove:
                 "writers, and pass --overwrite to replace those values"
             )
         store, name, wait = self._buckets.durable, self._name, self._wait
-        if is_durable and self._to_engine:
-            if self._marker is not None:
-                if await self._find_marker() != self._marker:
-                    raise missing_marker_error(name)
-                marker = self._marker if self._markers.are_kept else None
-                await store.relocate(name, self._engine, wait, marker)
+        if is_durable and self._marker is not None:
+            with self._change:
+                await self._open_destination(self._marker)
         elif is_durable:
-            await store.relocate(name, CLUSTER, wait)
-            await self._markers.remove(name, wait)
+            if not self._to_engine:
+                await self._require_location(CLUSTER)
+                await store.seal(name, False, wait)
         elif self._marker is not None:
             await self._find_marker()
             await store.record_marker(name, None, None, self._buckets.driver.deadline_after(wait))
             await self._markers.remove(name, wait)
+
+    async def _open_destination(self, marker: bytes) -> None:
+        """Make the destination a durable bucket's location, and then empty the source."""
+        store, name, wait = self._buckets.durable, self._name, self._wait
+        await self._require_location(self._both_ends)
+        if await self._find_marker() != marker:
+            raise missing_marker_error(name)
+        if self._to_engine and marker == self._declared.markers.get(name):
+            # A dump from during the move lacks keys, so it must not have the final marker.
+            marker = await self._markers.seal(name, marker, wait, is_durable=True)
+        location = self._engine if self._to_engine else CLUSTER
+        is_recorded = self._markers.are_kept or not self._to_engine
+        await store.relocate(name, location, wait, marker if is_recorded else None)
+        self._change.progress = "the bucket has moved, but its old keys aren't all deleted"
+        await self._delete_leftovers(location)
+
+    async def _delete_leftovers(self, location: str) -> None:
+        """Delete the keys that a durable bucket has at the end that isn't its location."""
+        store, name, wait = self._buckets.durable, self._name, self._wait
+        if location != CLUSTER:
+            await self._empty(self.source if self._to_engine else self.destination, location)
+            return
+        # A backup of the cluster may count on these keys. Sealing the marker once more tells a
+        # cluster that has restored it that they are no longer complete.
+        marker = await self._find_marker()
+        if marker is not None and marker == self._declared.markers.get(name):
+            marker = await self._markers.seal(name, marker, wait)
+        self._external.marker_of_move = marker
+        await self._empty(self._external, location)
+        self._external.marker_of_move = None
+        await store.record_marker(name, CLUSTER, None, self._buckets.driver.deadline_after(wait))
+        await self._markers.remove(name, wait)
+
+    async def _empty(self, end: Bucket[Any], location: str) -> None:
+        page, after = ScanPage([], is_last=False), b""
+        while not page.is_last:
+            page = await end._scan_page(b"", after, self._wait)
+            if page.names:
+                await self._require_location(location)
+                await end.delete_many(page.names, timeout=self._wait)
+                after = page.names[-1]
+
+    async def _require_location(self, location: str) -> None:
+        deadline = self._buckets.driver.deadline_after(self._wait)
+        if await self._buckets.durable.current_location(self._name, deadline) != location:
+            raise ConflictError(
+                f"another move has changed the location of bucket {self._name!r}; run one at a time"
+            )
 
     async def _move_concurrently(self, batch: list[bytes]) -> None:
         keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.
@@ -321,19 +386,26 @@ class BucketMove:
                 f"{'cluster' if self._to_engine else 'engine'}, so the move is incomplete; stop "
                 "its writers, and run the move again"
             )
+        self._rewind()
+        return True
+
+    def _rewind(self) -> None:
+        self._page = ScanPage([], is_last=False)
         self._after = b""
         self._is_pass_final = True
-        return True
 
     async def _move_key(self, key: bytes) -> str:
         """Move one key, and return the outcome."""
         entry = await self.source._read(key, consistency_one=False, wait=self._wait)
         if entry is None or is_tombstone(entry):
             return "absent"
-        self._is_pass_final = False
+        if not self._is_durable:
+            self._is_pass_final = False
         if not await self._copy(key, entry):
             return "conflict"
         self._change.progress = "some keys have reached the destination"
+        if self._is_durable:
+            return "moved"
         # Without the condition, the delete would lose a write that came after the read above.
         copied_version = version_to_int(visible_version_of(entry))
         try:

@@ -6,7 +6,8 @@ log has the highest timeline that any node has seen, and no node uses a server w
 
 Timelines can only be compared within one system identifier, which replicas inherit, and which a
 dump or `pg_upgrade` changes. A copy that was promoted for another purpose inherits it too, so each
-user of a server, which is a setting or a served database, has a record of its own.
+served database has a record of its own. All buckets share one, because settings come and go, and a
+bucket must not forget a failover when another setting takes it over. Backups include the records.
 
 An engine must keep working without a quorum. A node therefore waits only briefly for the log, and
 then goes by its own copy and by what it has seen itself.
@@ -78,6 +79,8 @@ class RecordTimeline(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 class ForgetTimelines(msgspec.Struct, frozen=True, array_like=True, tag=2):
     user: _Name
+    system: _Name = ""
+    """The only system to forget, or empty for all of the user's."""
 
 
 class TimelinesChanged(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -99,13 +102,22 @@ class TimelineStateMachine(TypedStateMachine[_Command, TimelinesChanged, _State]
     def execute(
         self, command: _Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> TimelinesChanged:
-        records = self.dump()
         if isinstance(command, ForgetTimelines):
-            self.load([each for each in records if each[0] != command.user])
-        elif command.number > self.highest.get(key := (command.user, command.system), 0):
-            others = [each for each in records if each[:2] != key]
-            self.load([*others, (*key, command.number)])
+            self.highest = {
+                (user, system): number
+                for (user, system), number in self.highest.items()
+                if user != command.user or command.system not in ("", system)
+            }
+        else:
+            self.merge({(command.user, command.system): command.number})
         return TimelinesChanged()
+
+    def merge(self, timelines: Mapping[tuple[str, str], int]) -> None:
+        """Raise the records to these numbers."""
+        for key, number in timelines.items():
+            if number > self.highest.get(key, 0):
+                others = [each for each in self.dump() if each[:2] != key]
+                self.load([*others, (*key, number)])
 
     def dump(self) -> _State:
         return [(*key, number) for key, number in self.highest.items()]
@@ -141,7 +153,7 @@ class Primaries:
         kernel.state_machines.keep_last_known(self.state_machine)
 
     def check_for(self, user: str, acceptance: str) -> PrimaryCheck:
-        """Return the check for a setting or a served database. Threads: node only.
+        """Return the check for the buckets or a served database. Threads: node only.
 
         Args:
             acceptance: The command that calls `PrimaryCheck.accept`, for errors to recommend.
@@ -165,6 +177,7 @@ class PrimaryCheck:
         self._next_survey = -inf
         self.is_refusing = False
         """Whether `connect` has found only a former primary, and no other server since."""
+        self._refused_system = ""
 
         self._lock = threading.Lock()
         self._unrecorded: dict[str, int] = {}
@@ -231,6 +244,7 @@ class PrimaryCheck:
         # `_sync` removes a number only after our copy of the log has it, hence this order.
         highest = max(self._unrecorded.get(system, 0), self._recorded(system))
         if number < highest:
+            self._refused_system = system
             raise FormerPrimaryError(
                 f"the server is a former primary: it is on timeline {number}, but another has "
                 f"reached timeline {highest}; stop it, or make it a standby of the current one. If "
@@ -282,7 +296,9 @@ class PrimaryCheck:
         """Forget the timelines, so that a restored server can be used. Threads: node only."""
         log = self._kernel.log
         await log.wait_joined(self._kernel.runtime.clock.now() + wait)
-        await log.execute(TimelineStateMachine, ForgetTimelines(self._user), timeout=wait)
+        # The user's other servers may have former primaries too, which nobody has accepted.
+        command = ForgetTimelines(self._user, self._refused_system if self.is_refusing else "")
+        await log.execute(TimelineStateMachine, command, timeout=wait)
         await log.barrier(timeout=wait)
         self._next_survey = -inf
 

@@ -493,10 +493,8 @@ async def test_keys_move_in_both_directions_with_their_ttls(
 
         with pytest.raises(ConflictError, match="1 keys of 'carts' have another value"):
             await admin(node, "kv.move", bucket="carts", destination="engine")
-        assert ([item async for item in embedded.scan()], await external.get("both")) == (
-            [("both", 1)],
-            2,
-        )
+        assert (await embedded.get("both"), await external.get("both")) == (1, 2)
+        assert len(await embedded.list_keys(b"")) == (52 if durable else 1)
         await admin(node, "kv.move", bucket="carts", destination="engine", overwrite=True)
         assert await node.kv.bucket("carts").get_many([*values, "both"]) == {**values, "both": 1}
 

@@ -103,6 +103,20 @@ async def test_a_flush_is_noticed_at_once_but_a_cache_may_start_empty(name: str)
             assert await stock(node).incr("book") == 1
 
 
+async def test_doctor_reports_a_lost_bucket_until_the_loss_is_accepted(database: str) -> None:
+    async def lost() -> list[str]:
+        findings = await node.monitor.findings(test_network=True, timeout=PATIENCE)
+        return [each.subject for each in findings if each.check == "lost_bucket"]
+
+    async with opened({"backend": database}) as node:
+        await stock(node).put_many(STOCK)
+        assert await lost() == []
+        sql(database, "TRUNCATE microos_keys")
+        assert await lost() == ["stock"]
+        await admin(node, "kv.move", bucket="stock", destination="engine", discard=True)
+        assert await lost() == []
+
+
 def test_a_thread_that_makes_its_own_round_trips_notices_a_flush() -> None:
     with running_cache("redis") as server, connect(server.url) as client:
         with microos.blocking.open(settings=SETTINGS.replace(kv={"backend": server.url})) as node:
@@ -205,6 +219,44 @@ async def test_a_former_primary_is_only_used_if_an_operator_accepts_it(tmp_path:
                     await bucket.incr("book")
             await admin(node, "kv.move", bucket="stock", destination="engine", discard=True)
             assert await stock(node).get("book") == 100
+
+
+async def test_a_failover_is_remembered_across_settings_and_backups(tmp_path: Path) -> None:
+    async def assert_former(node: microos.Node) -> None:
+        with pytest.raises(UnavailableError, match="former primary"):
+            await stock(node).get("book")
+
+    with primary_and_standby() as (old, new):
+        async with opened(with_hosts(old, new), data_dir=tmp_path / "first") as node:
+            await stock(node).put("book", 100)
+            before = await node.backup()
+            await promote(old, new)
+            old.stop()
+            assert await stock(node).incr("book", -60) == 40
+            after = await node.backup()
+        old.start()
+        new.stop()
+
+        async with opened({"backends": {"stock": old.url}}, data_dir=tmp_path / "first") as node:
+            await assert_former(node)
+            await node.restore(before)
+            await assert_former(node)
+        async with opened({"backend": old.url}, data_dir=tmp_path / "second") as node:
+            await node.restore(after)
+            await assert_former(node)
+
+
+async def test_no_handle_writes_to_a_durable_bucket_without_the_synchronous_standby() -> None:
+    with running("postgresql") as server:
+        async with opened({"backend": server.url}) as node:
+            await stock(node).put("book", 1)
+            sql(server.url, "ALTER SYSTEM SET synchronous_commit = 'local'")
+            sql(server.url, "ALTER SYSTEM SET synchronous_standby_names = '*'")
+            server.stop()
+            server.start()
+            await node.kv.bucket("pages", int).put("home", 1, timeout=PATIENCE)
+            with pytest.raises(UncertainError):
+                await stock(node, durable=False).put("lamp", 1, timeout=1)
 
 
 async def test_open_connections_leave_a_primary_that_does_not_know_of_its_successor() -> None:

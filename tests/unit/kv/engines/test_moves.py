@@ -81,7 +81,8 @@ async def test_a_move_fails_if_the_server_loses_its_keys(destination: str, durab
 
             await admin(node, "kv.move", bucket="stock", destination="cluster", discard=True)
             await admin(node, "kv.move", bucket="stock", destination="engine")
-            left = ["lamp", "pen"] if destination == "engine" else ["book"]
+            uncopied = [*STOCK] if durable else ["lamp", "pen"]
+            left = uncopied if destination == "engine" else ["book"]
             assert await stock(node, durable).list_keys() == left
 
 
@@ -144,6 +145,121 @@ async def test_a_durable_write_that_was_under_way_is_refused(
                 pass
             has_moved.set()
         await move.finish()
+
+
+@pytest.mark.parametrize("is_backup_older", [True, False])
+@both_directions
+async def test_a_move_is_complete_after_a_restore_of_the_cluster(
+    destination: str, is_backup_older: bool, redis_url: str
+) -> None:
+    engine = {"backend": private(redis_url)}
+    async with opened({}) as plain, opened(engine, seeds=[plain.address]) as node:
+        before, after = (plain, node) if destination == "engine" else (node, plain)
+        await stock(before).put_many(STOCK)
+        older = await plain.backup()
+        move = await begun(node, destination)
+        backup = older if is_backup_older else await plain.backup()
+        await move.move_batch()
+        await plain.restore(backup)
+        await node.wait_ready(PATIENCE)
+
+        await admin(node, "kv.move", bucket="stock", destination=destination, overwrite=True)
+        assert await stock(after).get_many(STOCK) == STOCK
+
+
+async def test_a_move_can_be_resumed_on_a_dump_that_was_taken_during_it() -> None:
+    with running_cache("redis") as original, running_cache("redis") as copy:
+        async with (
+            opened({}) as plain,
+            opened({"backend": original.url}, seeds=[plain.address]) as first,
+            opened({"backend": copy.url}, seeds=[plain.address]) as second,
+        ):
+            await stock(plain).put_many(STOCK)
+            move = await begun(first, "engine")
+            with connect(original.url) as source, connect(copy.url) as target:
+                for key in source.keys():  # noqa: SIM118 - this is the Redis command
+                    target.restore(key, 0, source.dump(key))
+            await move.move_batch()
+
+            await admin(second, "kv.move", bucket="stock", destination="engine")
+            assert await stock(second).get_many(STOCK) == STOCK
+            with pytest.raises(UnavailableError, match="no trace"):
+                await stock(first).get("pen")
+
+
+async def move_without_deleting(node: microos.Node, destination: str) -> None:
+    async def fail(*_: Any, **options: Any) -> None:
+        raise UnavailableError("interrupted")
+
+    move = await begun(node, destination)
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(UncertainError, match="has moved"):
+        patch.setattr(move.source, "delete_many", fail)
+        await complete(move)
+
+
+@pytest.mark.parametrize("is_repeated", [True, False])
+@both_directions
+async def test_keys_that_a_move_left_behind_never_come_back(
+    destination: str, is_repeated: bool, redis_url: str
+) -> None:
+    engine = {"backend": private(redis_url)}
+    async with opened({}) as plain, opened(engine, seeds=[plain.address]) as node:
+        before, after = (plain, node) if destination == "engine" else (node, plain)
+        await stock(before).put_many(STOCK)
+        await move_without_deleting(node, destination)
+        await stock(after).delete_many(STOCK)
+        with pytest.raises(UnavailableError):
+            await stock(before).get("book")
+        await stock(after).put("book", 1)
+
+        if is_repeated:
+            await admin(node, "kv.move", bucket="stock", destination=destination)
+            assert await stock(after).get_many(STOCK) == {"book": 1}
+        back = "cluster" if destination == "engine" else "engine"
+        await admin(node, "kv.move", bucket="stock", destination=back)
+        assert await stock(before).get_many(STOCK) == {"book": 1}
+
+
+async def test_a_restored_cluster_does_not_trust_a_source_whose_deletion_has_begun(
+    redis_url: str,
+) -> None:
+    async with opened({"backend": private(redis_url)}) as node:
+        await stock(node).put_many(STOCK)
+        backup = await node.backup()
+        await move_without_deleting(node, "cluster")
+        await node.restore(backup)
+        with pytest.raises(UnavailableError, match="no trace"):
+            await admin(node, "kv.move", bucket="stock", destination="cluster")
+
+
+@pytest.mark.parametrize("late_side", ["engine", "cluster"])
+async def test_only_one_side_takes_the_first_write_to_an_empty_bucket(
+    late_side: str, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = {"backend": private(redis_url)}
+    async with opened({}) as plain, opened(engine, seeds=[plain.address]) as node:
+        await stock(plain).delete("book")
+        early, late = map(stock, (plain, node) if late_side == "engine" else (node, plain))
+        owner, name = (late._markers, "add") if late_side == "engine" else (late._store, "submit")
+        step = getattr(owner, name)
+        is_checked, has_written = trio.Event(), trio.Event()
+
+        async def step_late(*arguments: Any, **options: Any) -> Any:
+            is_checked.set()
+            await has_written.wait()
+            return await step(*arguments, **options)
+
+        async def write_late() -> None:
+            with pytest.raises(UnavailableError):
+                await late.put("lamp", 1)
+
+        monkeypatch.setattr(owner, name, step_late)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write_late)
+            await is_checked.wait()
+            await early.put("book", 1)
+            has_written.set()
+        assert await early.incr("book") == 2
 
 
 async def test_doctor_reports_unmoved_sessions_but_no_cache(redis_url: str) -> None:
