@@ -149,6 +149,8 @@ class RowQuery(msgspec.Struct, frozen=True):
     Each of these values satisfies all conditions on its field. This is empty unless the backend has
     `applies_defaults`.
     """
+    written_since: int = 0
+    """Rows with a lower `version` may be omitted. A backend that ignores this is only slower."""
 
 
 class DatabaseBackend(Protocol):

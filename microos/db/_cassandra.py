@@ -8,8 +8,8 @@ has a storage-attached index (SAI), which supports equality queries as well as r
 numbers and timestamps. All other filtering and sorting happens on the client side, which scans at
 most `SCAN_ROWS_MAX` rows per page.
 
-An index omits nulls, but a search for a field's default value must find them. Each row therefore
-lists its null fields in the indexed column `_nulls`.
+An index omits nulls, but a search for None or for a field's default must find them. Each row
+therefore lists its null fields in the indexed column `_nulls`.
 
 Unsorted searches return rows in token order, that is, ordered by the hash of the row ID.
 """
@@ -345,18 +345,27 @@ class CassandraBackend:
         after_id = None
         if query.after is not None:
             _, after_id = query.after
-        rows = [row for row, _ in islice(self._rows(table, query, after_id), query.limit)]
-        for condition in query.conditions:
-            if condition.value is None and rows:
-                self._index_nulls(table, condition.field, [row.id for row in rows])
-        return rows
+        return [row for row, _ in islice(self._rows(table, query, after_id), query.limit)]
+
+    def scan_nulls(self, table: str, field: str) -> Iterator[Sequence[StoredRow]]:
+        """Read a whole table, and yield the rows in which a field is null, a page at a time.
+
+        A row that is older than the field, or than `_nulls` itself, doesn't list the field there,
+        so we add it. `Catalog.fill` calls this before any search relies on that index.
+        """
+        # The condition skips what is left of deleted rows.
+        select = (
+            f'SELECT {_quoted((*COLUMNS, field))} FROM {self._path(table)} WHERE "_expires" > ? '
+            "ALLOW FILTERING"
+        )
+        results = self._fetch(select, [0], FETCH_SIZE)
+        nulls = (StoredRow(*row) for *row, value in results if value is None)
+        while rows := list(islice(nulls, FETCH_SIZE)):
+            self._index_nulls(table, field, [row.id for row in rows])
+            yield rows
 
     def _index_nulls(self, table: str, field: str, ids: Sequence[str]) -> None:
-        """Add a field to `_nulls` in those of these rows that should list it.
-
-        A row that is older than the field, or than `_nulls` itself, doesn't. `Catalog.fill` pages
-        through a field's nulls before any search relies on its default, so we get to see them all.
-        """
+        """Add a field to `_nulls` in those of these rows that should list it."""
         path = self._path(table)
         select = f'SELECT writetime("_version"), "_id", "{field}", "_nulls" FROM {path}'
         additions = [
@@ -422,16 +431,13 @@ class CassandraBackend:
         # If Cassandra evaluates all of the conditions, `limit` rows are enough to fill the page.
         fetch_size = query.limit if query.limit and not client_side else FETCH_SIZE
 
-        # `Catalog.fill` must find the nulls in a table of any size. It doesn't sort them.
-        seeks_nulls = not query.order and any(each.value is None for each in client_side)
-
         results = [self._scan(select, clause, after, fetch_size) for clause in clauses]
 
         # Each clause's rows arrive in token order. Merging them preserves it, which is what allows
         # the next page to resume after a row.
         in_token_order = heapq.merge(*results, key=operator.itemgetter(0))
         for scanned, result in enumerate(in_token_order):
-            if scanned == SCAN_ROWS_MAX and not seeks_nulls:
+            if scanned == SCAN_ROWS_MAX:
                 raise RejectedError(
                     f"table {table!r}: no Cassandra index supports this search, so it would scan "
                     f"more than {SCAN_ROWS_MAX} records; add an equality condition or omit "

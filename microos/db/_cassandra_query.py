@@ -86,7 +86,10 @@ def _alternatives(field: str, conditions: Sequence[FieldCondition]) -> list[Wher
     For each column, Cassandra accepts either one equality, or one bound on each side. A search may
     have more than that, and each later page of a sorted search adds a bound.
     """
-    if not can_be_indexed(field) or any(condition.value is None for condition in conditions):
+    if any(condition.value is None for condition in conditions):
+        is_possible = all(condition.value is None for condition in conditions)
+        return [WhereClause('"_nulls" CONTAINS ?', [field])] if is_possible else []
+    if not can_be_indexed(field):
         return None
 
     # If a condition lists the possible values, we can apply the others to that list.

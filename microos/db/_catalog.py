@@ -44,17 +44,17 @@ UNFINISHED_COPY = "unfinished copy"
 SETTLE_TIME = 15_000_000
 """Microseconds after which every serving node knows of a new field: three health checks."""
 
-FILL_WAIT = 1.0
-"""Seconds that a search waits for another thread to fill columns, before it gives up its own."""
+FILL_WAIT = 5.0
+"""Seconds that a search waits for another thread to fill its column: the default `rpc.timeout`."""
 
 
 class _Entry(msgspec.Struct, frozen=True):
     """The data of a table's row in the catalog."""
 
     filled: tuple[str, ...] = ()
-    """The fields whose column has the value of every record that has one."""
+    """The fields whose column has been filled from the records that are older than it."""
     added: dict[str, int] = {}
-    """When each of the other fields was first searched, in microseconds of Unix time."""
+    """When each column that a node may have left null since was added, in Unix microseconds."""
 
 
 class Catalog:
@@ -74,9 +74,11 @@ class Catalog:
         self._cached: dict[str, IndexedFields] = {}
         self._listed: dict[str, _Entry] = {}
         """The entries of the tables that we have found in the catalog."""
+        self._complete: dict[tuple[str, str], int] = {}
+        """By table and field, when we last began a check that found the field in every record."""
         self._has_catalog = False
         self._preparing = threading.Lock()
-        self._filling = threading.Lock()
+        self._filling: dict[tuple[str, str], threading.Lock] = {}
 
     # The database.
 
@@ -98,6 +100,7 @@ class Catalog:
         # Replace the dictionaries, so that a thread that is still at work updates the old ones.
         self._cached = {}
         self._listed = {}
+        self._complete = {}
         self._has_catalog = False
 
     def _require_same_database(self) -> None:
@@ -117,7 +120,8 @@ class Catalog:
                 if actual.get(name) != fields.kinds:
                     del cached[name]
             for name in actual:
-                if name not in self._listed:
+                # Another node may have added a column again, which we still take for filled.
+                if name in cached or name not in self._listed:
                     self.register(name)
             return list(cached)
 
@@ -194,10 +198,25 @@ class Catalog:
                 "some fields into a nested object"
             )
 
-        if added or not exists:
+        if not exists:
             self._backend.prepare(schema.name, added)
+        elif added:
+            self._add_columns(schema.name, added)
         self.register(schema.name, filled=() if exists else tuple(added))
         return IndexedFields(schema.name, {**stored, **added})
+
+    def _add_columns(self, table: str, fields: FieldKinds) -> None:
+        def note_addition(entry: _Entry | None) -> _Entry:
+            entry = entry or _Entry()
+            filled = tuple(field for field in entry.filled if field not in fields)
+            return _Entry(filled, entry.added | dict.fromkeys(fields, self._now()))
+
+        # If the table was restored from an older dump, the catalog says that these columns are
+        # filled. Correct that first, in case we crash. Indexing can take long, and other nodes
+        # only learn of the columns afterward, so then note the time again.
+        self._update(table, note_addition)
+        self._backend.prepare(table, fields)
+        self._update(table, note_addition)
 
     def register(self, table: str, filled: tuple[str, ...] = ()) -> None:
         """Add a table to the catalog unless it is listed, with the fields that need no filling."""
@@ -227,46 +246,59 @@ class Catalog:
         """Make sure that the columns of these fields are null only in records without a value.
 
         A new column starts out null, although records may have had the field all along, as when a
-        `dict` becomes a dataclass. Other nodes also leave it null until they learn of it, so a pass
-        over the null rows only counts if it starts `SETTLE_TIME` after the first one.
+        `dict` becomes a dataclass, so the first search makes a pass over all null rows. Other nodes
+        leave the column null until they learn of it, so later searches look at the recent writes,
+        up to the first one that starts `SETTLE_TIME` after the column was added.
         """
-        entry = self._listed.get(table.name, _Entry())
-        unfilled = [field for field in fields if field not in entry.filled]
-        if not unfilled:
-            return
-        if not self._filling.acquire(timeout=FILL_WAIT):
+        for field in fields:
+            entry = self._listed.get(table.name, _Entry())
+            if field not in entry.filled:
+                self._fill_once(table, field)
+            elif field in entry.added:
+                self._fill_column(table, field, since=entry.added[field] - SETTLE_TIME)
+
+    def _fill_once(self, table: IndexedFields, field: str) -> None:
+        """Make the pass over all null rows, or wait for the thread that is making it."""
+        lock = self._filling.setdefault((table.name, field), threading.Lock())
+        if not lock.acquire(timeout=FILL_WAIT):
             raise UnavailableError(
-                f"table {table.name!r}: the field {unfilled[0]!r} is still being indexed; try "
-                "again later",
+                f"table {table.name!r}: the field {field!r} is still being indexed; try again "
+                "later",
                 reason="storage",
             )
         try:
-            for field in unfilled:
-                self._fill_column(table, field)
+            entry = self._update(table.name, lambda entry: entry or _Entry())
+            if field not in entry.filled:
+                self._fill_column(table, field, since=0)
+                return
         finally:
-            self._filling.release()
+            lock.release()
+        self.fill(table, [field])  # The other pass may have missed the latest writes.
 
-    def _fill_column(self, table: IndexedFields, field: str) -> None:
+    def _fill_column(self, table: IndexedFields, field: str, since: int) -> None:
         started = self._now()
 
-        def note_start(entry: _Entry | None) -> _Entry:
-            entry = entry or _Entry()
-            if field in entry.filled:
-                return entry
-            return replace(entry, added={field: started, **entry.added})
+        def is_last_pass(entry: _Entry) -> bool:
+            return field not in entry.added or started >= entry.added[field] + SETTLE_TIME
 
         def note_end(entry: _Entry | None) -> _Entry:
             entry = entry or _Entry()
-            added = {name: time for name, time in entry.added.items() if name != field}
-            return _Entry(tuple(dict.fromkeys((*entry.filled, field))), added)
+            filled = entry.filled if since or field in entry.filled else (*entry.filled, field)
+            added = dict(entry.added)
+            if is_last_pass(entry):
+                added.pop(field, None)
+            return _Entry(filled, added)
 
-        entry = self._update(table.name, note_start)
-        if field in entry.filled:
-            return
+        null_rows = pages(self._backend, table.name, is_null(field, started, since))
+        # Cassandra's index of nulls lacks the rows whose writer didn't know of the column.
+        if hasattr(type(self._backend), "scan_nulls") and (
+            not since or is_last_pass(self._listed.get(table.name, _Entry()))
+        ):
+            null_rows = self._backend.scan_nulls(table.name, field)  # type: ignore[attr-defined]
 
         # Rewrite all columns, including any that another node has added since our last check.
         table = IndexedFields(table.name, self.tables().get(table.name, table.kinds))
-        for rows in pages(self._backend, table.name, is_null(field, started)):
+        for rows in null_rows:
             writes = []
             for row in rows:
                 with suppress(RejectedError):  # A value of the wrong type can't be indexed.
@@ -275,12 +307,26 @@ class Catalog:
                         writes.append(RowWrite(table.name, row, values, row.version))
             # A row with another version has been rewritten, and so needs no filling. It does roll
             # back the rest of a batch.
-            if writes and not (self._backend.has_transactions and self._backend.write(writes)):
-                for write in writes:
-                    self._backend.write([write])
+            for batch in batches(self._backend, writes):
+                if not self._backend.write(batch) and len(batch) > 1:
+                    for write in batch:
+                        self._backend.write([write])
+        self._update(table.name, note_end)
 
-        if started >= entry.added[field] + SETTLE_TIME:
-            self._update(table.name, note_end)
+    def find_lacking(
+        self, table: str, field: str, lacks: Callable[[StoredRow], bool]
+    ) -> StoredRow | None:
+        """Return a row whose column is null because its record lacks the field, if there is one."""
+        # An older release can write such a record at any time, but we needn't read the same nulls
+        # again. A write gets its time before it commits, so the checks overlap.
+        complete = self._complete
+        started = self._now()
+        since = max(0, complete.get((table, field), 0) - SETTLE_TIME)
+        for rows in pages(self._backend, table, is_null(field, started, since)):
+            if row := next(filter(lacks, rows), None):
+                return row
+        complete[table, field] = started
+        return None
 
     # The catalog's own rows.
 
@@ -298,7 +344,7 @@ class Catalog:
         if lost := [name for name in listed if name not in tables]:
             return (
                 f"its table {lost[0]!r} has disappeared; restore it, or run `microos db deregister "
-                f"NAME --table {lost[0]}`"
+                f"NAME --table {lost[0]}`, where NAME is the name under which you serve it"
             )
         return ""
 
@@ -351,9 +397,24 @@ def pages(backend: DatabaseBackend, table: str, query: RowQuery) -> Iterator[Seq
         query = replace(query, after=(None, rows[-1].id))
 
 
-def is_null(field: str, now: int) -> RowQuery:
+def batches(backend: DatabaseBackend, writes: Iterable[RowWrite]) -> Iterator[list[RowWrite]]:
+    """Divide writes into lists that a backend accepts. MySQL limits the size of a statement."""
+    batch: list[RowWrite] = []
+    total = 0
+    for write in writes:
+        size = len(write.row.data.encode())
+        if batch and (total + size > limits.DB_PAGE_BYTES or not backend.has_transactions):
+            yield batch
+            batch, total = [], 0
+        batch.append(write)
+        total += size
+    if batch:
+        yield batch
+
+
+def is_null(field: str, now: int, since: int = 0) -> RowQuery:
     """Return the query for the rows in which a field's column is null."""
-    return RowQuery(now, (FieldCondition(field, "eq", None),))
+    return RowQuery(now, (FieldCondition(field, "eq", None),), written_since=since)
 
 
 def _row_id(table: str) -> str:

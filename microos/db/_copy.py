@@ -24,7 +24,7 @@ from microos.db._backend import (
     open_backend,
     url_text,
 )
-from microos.db._catalog import UNFINISHED_COPY, Catalog, pages
+from microos.db._catalog import UNFINISHED_COPY, Catalog, batches, pages
 from microos.db._fields import IndexedFields
 from microos.db._outbox import OWNER_ROW
 from microos.db._outbox import SCHEMA as OUTBOX
@@ -162,9 +162,7 @@ def _all_rows(backend: DatabaseBackend, table: str) -> Iterator[Sequence[StoredR
 
 def _insert(new: DatabaseBackend, table: IndexedFields, rows: Sequence[StoredRow]) -> None:
     inserts = [RowWrite(table.name, row, table.values(row.data), version=0) for row in rows]
-    # A backend without transactions accepts only one write at a time.
-    batches = [inserts] if new.has_transactions else [[insert] for insert in inserts]
-    for batch in batches:
+    for batch in batches(new, inserts):
         if not new.write(batch):
             raise _target_in_use()
 

@@ -169,14 +169,12 @@ class Search:
         return RowQuery(self._now, conditions, order, defaults=self._defaults)
 
     def _require_in_all_records(self, field: str, problem: str) -> None:
-        for rows in pages(self._backend, self._table.name, is_null(field, self._now)):
-            for row in rows:
-                if field not in _keys(row):
-                    raise RejectedError(
-                        f"table {self._table.name!r} cannot be searched by {field!r}, because "
-                        f"records such as {row.id!r} lack the field and {problem}; read these "
-                        "records and write them back"
-                    )
+        table = self._table.name
+        if row := self._catalog.find_lacking(table, field, lambda row: field not in _keys(row)):
+            raise RejectedError(
+                f"table {table!r} cannot be searched by {field!r}, because records such as "
+                f"{row.id!r} lack the field and {problem}; read these records and write them back"
+            )
 
     def _has_nulls(self, field: str) -> bool:
         query = replace(is_null(field, self._now), limit=1)

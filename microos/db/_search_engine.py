@@ -560,6 +560,8 @@ def _row(document: Any) -> StoredRow:
 def _query_dsl(query: RowQuery) -> dict[str, Any]:
     """Translate a query's conditions into the query DSL."""
     required: list[Any] = [{"range": {"_expires": {"gt": query.now}}}]
+    if query.written_since:
+        required.append({"range": {"_written": {"gte": query.written_since}}})
     for condition in query.conditions:
         field = condition.field
         value = condition.value

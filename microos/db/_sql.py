@@ -24,6 +24,7 @@ from microos._base.encoding.hashing import xxh3
 from microos.db._backend import (
     MUST_NOT_EXIST,
     NEVER,
+    FieldCondition,
     FieldKind,
     FieldKinds,
     RowQuery,
@@ -315,6 +316,10 @@ class SQLBackend(VerifiedConnections):
             statements.append("SET LOCAL statement_timeout = 0")
         statements += [f"{alter} {part}" for part in added.values()]
         statements += [f"{self._create_index(table, name)} ({quote(name)}, _id)" for name in fields]
+        if self.kind == "postgresql":
+            # Without statistics, the planner takes nulls for rare, and sorts all of them again for
+            # each page of `Catalog.fill`. Adding a column doesn't make autovacuum gather any.
+            statements.append(f"ANALYZE {quote(table)} ({', '.join(map(quote, fields))})")
         return statements
 
     def _create_index(self, table: str, column: str) -> str:
@@ -438,11 +443,12 @@ class SQLBackend(VerifiedConnections):
     def _for_columns(self, table: str, query: RowQuery) -> RowQuery:
         """Replace the names of a query's fields with those of their columns."""
         column = partial(self._column, table)
+        conditions = [replace(each, field=column(each.field)) for each in query.conditions]
+        if query.written_since:
+            conditions.append(FieldCondition("_version", "gte", query.written_since))
         return replace(
             query,
-            conditions=tuple(
-                [replace(each, field=column(each.field)) for each in query.conditions]
-            ),
+            conditions=tuple(conditions),
             order=column(query.order),
             defaults={column(field): value for field, value in query.defaults.items()},
         )

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from math import inf
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -434,6 +435,17 @@ def test_a_missing_field_counts_as_its_default(
     assert found({}, order_by="x") == "abcdfg"
     assert found({"n": 1}, order_by="x", reverse=True) == "gfdcba"
     assert found({"x__lte": default}, order_by="n") == "abcd"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("default", "order"), [(inf, "cab"), (-inf, "abc")])
+def test_a_default_can_be_infinite(database: Database, default: float, order: str) -> None:
+    schema = TableDefinition(f"infinite_{order}", {"x": "float"})
+    for id, value in (("a", {}), ("b", {}), ("c", {"x": 0.5})):
+        put(database, schema, id, value)
+
+    defaults = {"x": FieldDefault(default)}
+    assert ids(database, schema, order_by="x", defaults=defaults, limit=1) == list(order)
 
 
 @pytest.mark.slow

@@ -102,7 +102,8 @@ def test_a_search_for_a_default_uses_an_index(
     monkeypatch.setattr(_cassandra, "SCAN_ROWS_MAX", 3)
     monkeypatch.setattr(_cassandra, "FETCH_SIZE", 2)
     nulls = RowQuery(0, (FieldCondition("status", "eq", None),), limit=10)
-    assert len(backend.search("statuses", nulls)) == 3
+    assert sum(map(len, backend.scan_nulls("statuses", "status"))) == 3
+    assert backend.count("statuses", nulls) == 3
     put(database, new, "changed", status="paid")
 
     is_new = (FieldCondition("status", "eq", "new"),)

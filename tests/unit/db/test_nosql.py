@@ -173,7 +173,6 @@ def test_cassandra_rejects_searches_that_read_too_many_rows(
     for search in (
         SearchRequest(order_by="total"),
         SearchRequest({"customer__prefix": "x"}),
-        SearchRequest({"total": None}, order_by="customer"),
     ):
         with pytest.raises(RejectedError, match="add an equality condition"):
             database.search(schema, search)
@@ -181,7 +180,14 @@ def test_cassandra_rejects_searches_that_read_too_many_rows(
     assert [row.id for row in found.rows] == ["4", "3", "2", "1", "0"]
     assert len(database.search(schema, SearchRequest({"customer__in": ["ann", "bob"]})).rows) == 10
     assert database.count(schema, {"total__gte": 1}) == 11
-    assert database.count(schema, {"total": None}) == 0
+
+    # Nulls have an index, also in the rows that are older than their column.
+    database.write(schema, "none", '{"customer":"cy","total":null}', "create", None, None)
+    assert [row.id for row in database.search(schema, SearchRequest({"total": None})).rows] == [
+        "none"
+    ]
+    grown = TableDefinition("many", {"note": "text"})
+    assert database.count(grown, {"note": None}) == 13
     backend.close()
 
 

@@ -210,6 +210,17 @@ def test_nodes_can_add_fields_to_one_table_concurrently(server: Server) -> None:
         backend.close()
 
 
+def test_postgresql_knows_that_a_new_column_is_null(postgresql: str) -> None:
+    with closing(SQLBackend(postgresql, 1)) as backend:
+        backend.prepare("analyzed", {})
+        backend.write([RowWrite("analyzed", StoredRow("a", 1, 1, NEVER, "{}"), {}, 0)])
+
+        backend.prepare("analyzed", {"x": "integer"})
+
+        statistics = "SELECT null_frac FROM pg_stats WHERE tablename = %s AND attname = %s"
+        assert list(backend.fetch(statistics, ["analyzed", "x"])) == [(1.0,)]
+
+
 def test_statements_have_a_time_limit(backend: SQLBackend) -> None:
     is_mysql = backend.kind == "mysql"
     query = "SELECT @@max_statement_time" if is_mysql else "SHOW statement_timeout"
