@@ -77,7 +77,8 @@ pyproject.toml:
   secret = true  # generate a cluster secret, which logins require
 
 The data is kept in .microos, next to pyproject.toml. To start afresh, delete
-that directory. Other microos commands in the project use this cluster.
+that directory, and take over any outbox with `microos db adopt`. Other microos
+commands in the project use this cluster.
 """
 
 Port = Annotated[int, msgspec.Meta(ge=0, le=65_535)]

@@ -252,6 +252,15 @@ class ServedOutbox:
 
         await self._use(write)
 
+    async def clear_owner(self) -> None:
+        """See `OwnerRecord`."""
+
+        def clear(database: Any) -> None:
+            while (row := database.catalog.read(OWNER_ROW)) is not None:
+                database.catalog.delete(row)
+
+        await self._use(clear)
+
     @staticmethod
     def topic_value(topic: str) -> str:
         """See `OutboxStore`."""

@@ -80,6 +80,16 @@ def write_owner(
             raise
 
 
+def clear_owner(connections: SQLConnections, table: sa.Table) -> None:
+    """See `OwnerRecord`. This blocks, and raises the driver's exceptions."""
+    with connections.transaction() as connection:
+        connection.execute(table.delete().where(table.c.position == OWNER_POSITION))
+        if connection.dialect.name in WITH_VIEW:
+            view, owner = _read_view(table, connection)
+            if owner:
+                connection.exec_driver_sql(f"DROP VIEW IF EXISTS {view}")
+
+
 def _write(table: sa.Table, connection: sa.Connection, cluster_id: str, *, replaces: bool) -> None:
     if _read_row(table, connection):
         if replaces:

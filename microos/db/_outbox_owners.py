@@ -60,6 +60,9 @@ class OwnerRecord(Protocol):
     async def write_owner(self, cluster_id: str, *, replaces: bool) -> None:
         """Record the owner. Unless `replaces` is true, an existing one stays."""
 
+    async def clear_owner(self) -> None:
+        """Leave the table without an owner."""
+
 
 class OutboxProblem(NamedTuple):
     """Why a table's rows aren't relayed, and what to do about that."""
@@ -113,6 +116,8 @@ class OutboxOwners:
     async def adopt(self, name: str, timeout: float) -> None:
         """Make this cluster the owner of a table, through the nodes that have opened it.
 
+        A cluster that has waived data directories clears the owner instead, as its ID won't last.
+
         Raises:
             RejectedError: If no node has opened the table, or the voters have no data directories.
             UncertainError: If no node has confirmed the adoption.
@@ -139,7 +144,11 @@ class OutboxOwners:
         if record is None:
             return encode(None)
         try:
-            await record.write_owner(await self.cluster_id(), replaces=True)
+            cluster_id = await self.cluster_id()
+            if self.kernel.log.has_durable_voters():
+                await record.write_owner(cluster_id, replaces=True)
+            else:
+                await record.clear_owner()
         except MicroosError as error:
             return encode(str(error))
         return encode("")
@@ -233,8 +242,13 @@ class OutboxOwnership:
             owner = await self._record.read_owner()
         if owner == cluster_id:
             return None
+        reason = f"it belongs to another cluster, with the ID {owner}"
+        if self._owners.kernel.runtime.is_test:
+            return OutboxProblem(
+                reason, "give this test a database of its own, or that cluster will get its rows"
+            )
         return OutboxProblem(
-            f"it belongs to another cluster, with the ID {owner}",
+            reason,
             "check this process's database URL and data directory; if this cluster replaces the "
             "other one, or the database is a copy whose waiting rows should take effect here, run "
             f"`microos db adopt {self._name}`",

@@ -188,6 +188,10 @@ class ApplicationOutbox:
         write = partial(owner_view.write_owner, self._connections, self._table)
         await self._run(partial(write, cluster_id, replaces=replaces))
 
+    async def clear_owner(self) -> None:
+        """See `OwnerRecord`."""
+        await self._run(partial(owner_view.clear_owner, self._connections, self._table))
+
     async def verify(self) -> None:
         """Raise if the database responds, but the table's rows can't be read and deleted."""
         # The engine monitor reports an outage, and the relay waits for its end.

@@ -199,6 +199,36 @@ def test_a_test_claims_nothing_although_it_has_a_data_directory(
             test.expect(name)
 
 
+def test_a_test_is_told_to_leave_the_applications_database(
+    engine: sa.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as production:
+        production.setattr(runtime, "current_test_run", lambda: None)
+        with application(engine, data_dir=tmp_path / "data") as owner:
+            owner.commit("a")
+            owner.expect("a")
+    with application(engine) as test:
+        eventually(test.advice, "doctor reports the outbox")
+        assert "a database of its own" in test.advice()[0]
+
+
+@on("sqlite", "postgresql", "mariadb")
+@pytest.mark.usefixtures("_as_in_production")
+def test_an_adoption_without_data_directories_outlasts_a_restart(
+    engine: sa.Engine, tmp_path: Path
+) -> None:
+    with application(engine, data_dir=tmp_path / "data") as owner:
+        owner.commit("a")
+        owner.expect("a")
+    with application(engine, kv={"require_data_dir": False}) as before:
+        before.commit("b")
+        before.adopt()
+        before.expect("b")
+    with application(engine, kv={"require_data_dir": False}) as after:
+        after.commit("c")
+        after.expect("c")
+
+
 @pytest.mark.usefixtures("_as_in_production")
 def test_a_cluster_without_data_directories_claims_nothing(engine: sa.Engine) -> None:
     with application(engine, kv={"require_data_dir": True}) as stray:
