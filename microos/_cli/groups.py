@@ -28,7 +28,7 @@ SECTIONS = {
         "Write": "set delete",
         "History": "history diff rollback",
     },
-    "db": {"Read": "list read search count", "Write": "put delete deregister"},
+    "db": {"Read": "list read search count", "Write": "put delete deregister adopt"},
     "event": {
         "Event": "publish tail search",
         "Consumer group": "groups adopt-group delete-group",

@@ -42,7 +42,6 @@ from microos._base.telemetry.trace_context import (
 from microos.errors import RejectedError, UnavailableError
 
 try:
-    import requests
     from opentelemetry import context, trace
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
     from opentelemetry.sdk.resources import Resource
@@ -57,6 +56,9 @@ try:
         TraceFlags,
         TraceState,
     )
+
+    # The exporter brings this. If it failed first, the error would name the `requests` extra.
+    import requests  # isort: skip
 except ImportError as error:
     raise ImportError(missing_extra("the OpenTelemetry bridge", "otel")) from error
 

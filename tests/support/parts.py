@@ -15,7 +15,7 @@ PARTS = {
     "features": (
         *("unit", "api/behavior", "security"),
         *("system/test_database_servers.py", "system/test_outages.py"),
-        "system/test_interrupted_writes.py",
+        *("system/test_commits.py", "system/test_interrupted_writes.py"),
         "system/test_starting_in_an_outage.py",
         "system/test_engine_data_of_previous_release.py",
     ),

@@ -517,7 +517,7 @@ async def delete_group(
     show="consumer group {group} adopted",
 )
 async def adopt_group(node: Node, group: GroupName, *, timeout: float) -> GroupAdopted:
-    """Take over a consumer group on Kafka from the cluster that this one replaces.
+    """Take over a group on Kafka from another cluster.
 
     A group belongs to one cluster, so a restored or rebuilt one stands by until you run this. Stop
     the other cluster's consumers first. The group keeps its offsets.

@@ -12,8 +12,8 @@ A rejected login or an untrusted certificate fails startup, with an error that n
 argument. Once a node is running, it is an outage like any other, because it says nothing about the
 request and ends when a rotation completes.
 
-`test_outages.py` and `test_interrupted_writes.py` in `tests/system/` check the rule against all
-engines and databases.
+`tests/system/test_outages.py` and `tests/system/test_interrupted_writes.py` check the rule against
+all engines and databases.
 """
 
 from __future__ import annotations
