@@ -403,6 +403,7 @@ class Events(Handle):
 
         This gives up the group's unhandled events and dead letters, and logs a warning if it has
         any. If a consumer later joins a group with the same name, it is recreated from scratch.
+        Offsets in Kafka that belong to another cluster are kept, which is also logged.
 
         Args:
             group: The name of the group.
@@ -428,15 +429,18 @@ class Events(Handle):
         # Kafka holds the group's offsets for its topics. Delete those first, because a retry after
         # a failure in between would otherwise find no group, and leave them behind. A group with
         # consumers keeps them, because the command will fail.
+        done_so_far = ""
+        kept = ""
         if self._broker is not None and not info.consumers:
-            await self._broker.delete_group(group)
-            done_so_far = f"the offsets of consumer group {group!r} were deleted"
-        else:
-            done_so_far = ""
+            if await self._broker.delete_group(group):
+                done_so_far = f"the offsets of consumer group {group!r} were deleted"
+            else:
+                kept = "its offsets in Kafka, which belong to another cluster"
 
         with MultiStepChange(done_so_far):
             await self._kernel.log.execute(GroupStateMachine, DeleteGroup(group), timeout=timeout)
-        if info.lag or info.dead_letters:
+        if info.lag or info.dead_letters or kept:
+            details: dict[str, Any] = {"kept": kept} if kept else {}
             log_event(
                 self._kernel.runtime.observe,
                 "warning",
@@ -444,6 +448,7 @@ class Events(Handle):
                 group=group,
                 lag=info.lag,
                 dead_letters=info.dead_letters,
+                **details,
             )
 
     async def adopt_group(self, group: str, *, timeout: float = TIMEOUT) -> None:

@@ -130,6 +130,7 @@ class EventParts:
                 oldest=found.oldest,
                 lost=each.lost + found.expired,
                 lost_topics=tuple(dict.fromkeys((*found.lost_topics, *each.lost_topics))),
+                rejection=each.rejection or found.rejection,
             )
             for each, found in zip(groups, lags, strict=True)
         ]

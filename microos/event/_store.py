@@ -114,6 +114,8 @@ class GroupLag(NamedTuple):
     """The Unix time of the oldest unhandled event, or 0."""
     expired: int = 0
     lost_topics: tuple[str, ...] = ()
+    rejection: str = ""
+    """Why the broker won't tell us about some of the group's events, which `lag` then omits."""
 
 
 class EventStore(Protocol):
@@ -193,8 +195,8 @@ class EventBroker(Protocol):
     async def lag(self, name: str, group: ConsumerGroup, *, with_age: bool) -> GroupLag:
         """Return a group's lag and, with `with_age`, the Unix time of its oldest event."""
 
-    async def delete_group(self, name: str) -> None:
-        """Delete a group's offsets unless they are another cluster's.
+    async def delete_group(self, name: str) -> bool:
+        """Delete a group's offsets, or return False if they are another cluster's.
 
         Raises:
             ConflictError: If the group still has consumers.

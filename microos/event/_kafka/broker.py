@@ -92,19 +92,18 @@ class KafkaBroker:
             return GroupLag()
         try:
             found = await self._cluster.run(self._lag, name, group, with_age)
-        except RejectedError:
-            if not group.broker.rejection:
-                raise
-            return GroupLag()  # The group's status explains it, and we mustn't keep that hidden.
+        except RejectedError as error:
+            return GroupLag(rejection=str(error))  # Raising would hide all the other groups too.
         # Consumers record the losses themselves, and may still have expired events in memory.
-        return GroupLag(found.lag, found.oldest) if group.consumers else found
+        return found._replace(expired=0, lost_topics=()) if group.consumers else found
 
     def _lag(self, name: str, group: ConsumerGroup, with_age: bool) -> GroupLag:
         """Compare a group's offsets with what Kafka has of its partitions. This blocks."""
         cluster = self._cluster
         patterns = [each for each in group.patterns if is_broker_topic(each)]
         found = group_offsets.read_topics(cluster, patterns, group.broker)
-        commits = group_offsets.applicable(cluster.committed(name, found.partitions), found.ids)
+        committed = cluster.committed(name, found.partitions)
+        commits = group_offsets.applicable(committed, found.ids, cluster.id)
         oldest_offsets = cluster.oldest_offsets(found.partitions)
         end_offsets = cluster.end_offsets(found.partitions, stable=True)
         uncommitted = [each for each in found.partitions if each not in commits]
@@ -130,7 +129,13 @@ class KafkaBroker:
                 backlogs[partition] = range(max(oldest, offset), end)
 
         oldest_time = self._oldest_time(backlogs) if with_age else 0.0
-        return GroupLag(lag, oldest_time, expired, tuple(found.lost))
+        rejection = ""
+        if found.denied:
+            rejection = (
+                f"event.backend: Kafka now denies access to {found.denied[0]!r}; check Kafka's "
+                "ACLs, or change the group's patterns to leave the topic out"
+            )
+        return GroupLag(lag, oldest_time, expired, tuple(found.lost), rejection)
 
     def _oldest_time(self, backlogs: dict[Partition, range]) -> float:
         """Return the earliest Unix time among the first events of some offset ranges, or 0."""
@@ -140,8 +145,9 @@ class KafkaBroker:
             del backlogs[partition]  # This makes the scan skip the rest of the partition.
         return min(times, default=0.0)
 
-    async def delete_group(self, name: str) -> None:
-        await self._cluster.run(group_offsets.delete, self._cluster, name, our_origin(self._kernel))
+    async def delete_group(self, name: str) -> bool:
+        ours = our_origin(self._kernel)
+        return await self._cluster.run(group_offsets.delete, self._cluster, name, ours)
 
     async def adopt_group(self, name: str) -> None:
         ours = our_origin(self._kernel, ADOPTION_LEASE)

@@ -112,7 +112,6 @@ _NO_LEADER = (
     KafkaError.LEADER_NOT_AVAILABLE,
     KafkaError.OFFSET_NOT_AVAILABLE,  # A new leader doesn't know its high watermark yet.
 )
-_NOT_LISTED = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED)
 _TOO_LARGE = (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE)
 _REJECTIONS = (
     KafkaError.TOPIC_AUTHORIZATION_FAILED,
@@ -137,6 +136,8 @@ class KafkaCluster:
     def __init__(self, url: str, name: str) -> None:
         self.url = parse_url(url)
         self.name = name
+        self.id = ""
+        """The Kafka cluster's own ID, if it has one, as of the last request for topics' IDs."""
         self._limiter = trio.CapacityLimiter(THREADS)
         self._last_error: KafkaError | None = None
         """The best explanation so far of why no broker responds."""
@@ -384,26 +385,35 @@ class KafkaCluster:
 
     def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
         """Return the IDs of the topics that we can see, or empty strings if Kafka has no IDs."""
+        ids, _ = self.look_up(topics)
+        return ids
+
+    def look_up(self, topics: Iterable[str]) -> tuple[dict[str, str], list[str]]:
+        """Return `topic_ids`, and the topics that Kafka's ACLs hide, which may or may not exist."""
         names = {self.url.prefix + topic: topic for topic in topics}
         if not names:
-            return {}
+            return {}, []
+        metadata = self._admin.list_topics(next(iter(names)), TIMEOUT)
+        self.id = metadata.cluster_id or self.id
         if not self._has_seen_controller:
             # librdkafka sends this request to the controller, and not every server names one.
-            metadata = self._admin.list_topics(next(iter(names)), TIMEOUT)
             if metadata.controller_id not in metadata.brokers:
-                return dict.fromkeys(names.values(), "")
+                return dict.fromkeys(names.values(), ""), []
             self._has_seen_controller = True
 
         ids = {}
+        denied = []
         futures = self._admin.describe_topics(TopicCollection([*names]), request_timeout=TIMEOUT)
         for name, future in futures.items():
             try:
                 topic_id = str(future.result().topic_id)
                 ids[names[name]] = "" if topic_id == _NO_TOPIC_ID else topic_id
             except KafkaException as error:
-                if error.args[0].code() not in _NOT_LISTED:
+                if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                    denied.append(names[name])
+                elif error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise
-        return ids
+        return ids, denied
 
     def topic_partition(
         self, partition: Partition, offset: int = OFFSET_INVALID, metadata: str = ""

@@ -342,7 +342,7 @@ class KafkaConsumer(GroupConsumer):
         subject = self._context, self._writer, self.cluster, self.declared.group, self._log_session
         while True:
             try:
-                return await recover_dead_letters(*subject)
+                return await recover_dead_letters(*subject, warn=partial(self.log_failure, ""))
             except MicroosError as error:
                 self.log_failure("", f"cannot yet recover dead letters after a restore: {error}")
             await self._clock.sleep(RECOVERY_RETRY_DELAY)
@@ -408,7 +408,8 @@ class _Membership:
     def _origin(self) -> CommitOrigin:
         # When we stop, we give up the lease, because our cluster may return under another ID.
         lease = 0.0 if self._consumer._stopping.is_reached else self._session.ttl
-        return our_origin(self._consumer._kernel, lease)
+        ours = our_origin(self._consumer._kernel, lease)
+        return msgspec.structs.replace(ours, kafka_id=self._consumer.cluster.id)
 
     async def assign(
         self, assigned: dict[Partition, PartitionAssignment], topic_ids: dict[str, str]

@@ -15,11 +15,12 @@ come back as well, like everything else that the restore has undone.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 
 from microos._base import limits
 from microos._kernel.consensus.sessions.session import NodeSession
+from microos.errors import RejectedError
 from microos.event._groups.commands import REPORTED_LETTERS_MAX, NewDeadLetter, ReportFailures
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._groups.subscriber import TIMEOUT, ConsumerContext
@@ -42,11 +43,13 @@ async def recover_dead_letters(
     cluster: KafkaCluster,
     name: str,
     session: NodeSession,
+    warn: Callable[[str], None],
 ) -> None:
     """Add the dead letters that a group is missing, if there has been a restore.
 
     Args:
         session: Ends with the next restore, whose gap this call therefore can't declare closed.
+        warn: Logs that a topic was skipped because Kafka denies access to it.
 
     Raises:
         MicroosError: If some may still be missing.
@@ -65,13 +68,35 @@ async def recover_dead_letters(
         log = context.kernel.log
         await log.execute(GroupStateMachine, command, timeout=TIMEOUT, session=session)
 
+    # Kafka's ACLs may deny us a topic for good, which must not hold up the others. So we ask about
+    # one pattern at a time, and read one topic at a time.
+    def skip(topic: str, error: RejectedError) -> None:
+        warn(f"the restore cannot bring back the dead letters in {topic!r}: {error}")
+
     # A dead letter reaches our log before Kafka, so we look at them in the opposite order.
-    unread = await cluster.run(_ranges, cluster, patterns, since)
+    unread: dict[str, dict[Partition, range]] = {}
+    for pattern in dict.fromkeys(patterns):
+        try:
+            ranges = await cluster.run(_ranges, cluster, pattern, since)
+        except RejectedError as error:
+            skip(pattern, error)
+            continue
+        for partition, offsets in ranges.items():
+            if offsets:
+                unread.setdefault(partition[0], {})[partition] = offsets
     in_log = EventFilter(patterns, since=since - CLOCK_MARGIN, metadata={FAILED_GROUP: name})
-    positions = await _positions_by_id(context, in_log) if any(unread.values()) else {}
+    positions = await _positions_by_id(context, in_log) if unread else {}
 
     while unread:
-        copies = await cluster.run(_take, cluster, unread, name)
+        topic, ranges = unread.popitem()
+        try:
+            copies = await cluster.run(_take, cluster, ranges, name)
+        except RejectedError as error:
+            skip(topic, error)
+            continue
+        if ranges:
+            unread[topic] = ranges
+
         if missing := [each for each in copies if each.id not in positions]:
             appended = await writer.append(missing[0].topic, missing, TIMEOUT)
             positions |= zip([each.id for each in missing], appended.positions, strict=True)
@@ -116,8 +141,8 @@ def _original(letter: EventRecord) -> int:
 # These block.
 
 
-def _ranges(cluster: KafkaCluster, patterns: Sequence[str], since: float) -> dict[Partition, range]:
-    partitions = cluster.partitions(patterns)
+def _ranges(cluster: KafkaCluster, pattern: str, since: float) -> dict[Partition, range]:
+    partitions = cluster.partitions([pattern])
     starts = cluster.offsets(partitions, since)
     ends = cluster.end_offsets(partitions, stable=True)
     return {each: range(starts[each], ends[each]) for each in partitions}

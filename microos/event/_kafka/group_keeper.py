@@ -35,7 +35,7 @@ from microos.event._topic import matches_any
 
 
 def our_origin(kernel: Kernel, lease: float = 0.0) -> CommitOrigin:
-    """Return the origin of a commit that this cluster makes now, without its topic's ID.
+    """Return the origin of a commit that this cluster makes now, without Kafka's IDs.
 
     Args:
         lease: Seconds for which a cluster without data directories keeps the group.
@@ -95,7 +95,7 @@ class GroupKeeper:
                 "another prefix in the URL",
                 reason="exists",
             )
-        await self._save(found, applicable(commits, found.ids))
+        await self._save(found, applicable(commits, found.ids, self._cluster.id))
 
     async def _read_topics(self) -> GroupTopics:
         state = self.group().broker

@@ -10,6 +10,9 @@ protects against two mistakes:
 - A recreated topic reuses its offsets, and a consumer that hasn't noticed yet goes on committing
   the old ones. A commit therefore only applies to the topic with its ID.
 
+MirrorMaker copies a commit to another Kafka cluster, where the topic has another ID. It translates
+the offset but not the metadata, so only the offset of such a commit applies.
+
 The commits of Kafka's tools, and of releases up to 0.7, have no origin. They apply to any topic,
 and any cluster may take them over.
 
@@ -40,18 +43,30 @@ class GroupTopics(NamedTuple):
     ids: dict[str, str]
     lost: list[str]
     """The topics that the cluster remembers, but that have been deleted or replaced."""
+    denied: list[str]
+    """Those that Kafka's ACLs hide. We keep what we know of them, because access may return."""
 
 
 def read_topics(cluster: KafkaCluster, patterns: Sequence[str], state: BrokerState) -> GroupTopics:
     listed = cluster.partitions(patterns)
     remembered = [topic for topic in state.topics if matches_any(patterns, topic)]
-    ids = cluster.topic_ids([*remembered, *(topic for topic, _ in listed)])
-    if missing := [topic for topic in remembered if topic not in ids]:
+    names = dict.fromkeys(topic for topic, _ in listed)
+    ids, denied = cluster.look_up([*remembered, *names])
+    if missing := [topic for topic in remembered if topic not in ids and topic not in denied]:
         sleep(PROPAGATION_DELAY)  # A topic that has only just been created must not count as lost.
-        ids |= cluster.topic_ids(missing)
+        late_ids, late_denied = cluster.look_up(missing)
+        ids |= late_ids
+        denied += late_denied
+    visible = [topic for topic in remembered if topic not in denied]
+    lost = [topic for topic in visible if not is_same(state.topics[topic].id, ids.get(topic))]
+
+    # A wildcard stops matching a topic once another cluster uses a prefix that covers it. A group
+    # that had the topic before keeps it, because it would otherwise miss events without a sign.
+    listed += cluster.partitions(
+        [each for each in visible if each not in names and each not in lost]
+    )
     partitions = [(topic, number) for topic, number in listed if topic in ids]
-    lost = [topic for topic in remembered if not is_same(state.topics[topic].id, ids.get(topic))]
-    return GroupTopics(partitions, ids, lost)
+    return GroupTopics(partitions, ids, lost, [topic for topic in remembered if topic in denied])
 
 
 def is_same(earlier_id: str, topic_id: str | None) -> bool:
@@ -60,13 +75,17 @@ def is_same(earlier_id: str, topic_id: str | None) -> bool:
 
 
 def applicable(
-    commits: Mapping[Partition, TopicPartition], topic_ids: Mapping[str, str]
+    commits: Mapping[Partition, TopicPartition], topic_ids: Mapping[str, str], kafka_id: str
 ) -> dict[Partition, TopicPartition]:
     """Leave out the partitions without a commit, and the commits for an earlier topic."""
     found = {}
     for (topic, number), commit in commits.items():
         origin = origin_of(commit.metadata)
-        if commit.offset >= 0 and is_same(origin.topic_id if origin else "", topic_ids.get(topic)):
+        if commit.offset < 0:
+            continue
+        if origin and not is_same(origin.kafka_id, kafka_id):
+            found[topic, number] = TopicPartition(commit.topic, number, commit.offset)
+        elif is_same(origin.topic_id if origin else "", topic_ids.get(topic)):
             found[topic, number] = commit
     return found
 
@@ -116,13 +135,17 @@ def adopt(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> None:
     for partition, commit in cluster.all_committed(name).items():
         if origin := origin_of(commit.metadata):
             progress = from_commit(commit.offset, commit.metadata, base=0)
-            adopted = msgspec.structs.replace(ours, topic_id=origin.topic_id)
+            adopted = msgspec.structs.replace(
+                ours, topic_id=origin.topic_id, kafka_id=origin.kafka_id
+            )
             commits.append(cluster.topic_partition(partition, *to_commit(progress, 0, adopted)))
     if commits:
         cluster.replace_commits(name, commits)
 
 
-def delete(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> None:
-    """Delete a group's offsets, unless they are another cluster's."""
-    if other_owner(cluster.all_committed(name).values(), ours) is None:
-        cluster.delete_group(name)
+def delete(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> bool:
+    """Delete a group's offsets, or return False if they are another cluster's."""
+    if other_owner(cluster.all_committed(name).values(), ours):
+        return False
+    cluster.delete_group(name)
+    return True

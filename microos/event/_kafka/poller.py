@@ -331,7 +331,7 @@ class KafkaPoller:
     ) -> dict[Partition, PartitionAssignment]:
         """Work out where to resume each partition, given what Kafka still has of it."""
         cluster = self._cluster
-        valid = applicable(commits, self._topic_ids)
+        valid = applicable(commits, self._topic_ids, cluster.id)
         uncommitted = [partition for partition in commits if partition not in valid]
         oldest = cluster.oldest_offsets(commits)
         starts = initial_offsets(

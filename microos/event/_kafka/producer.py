@@ -9,8 +9,8 @@ unless the broker rejected it. During an outage, `publish` therefore fails befor
 
 Even a rejection may be uncertain. If a response is lost, librdkafka resends the record, and only
 reports the last attempt. The broker checks permissions and sizes before it looks for duplicates, so
-it can reject a record that it has stored. We only believe a rejection that came promptly, and while
-no connection was lost.
+it can reject a record that it has stored. We only believe a rejection that came promptly, and if no
+connection has been lost lately.
 
 Records go straight from the caller's event loop or thread into the queue. The node's thread only
 takes part to create a topic or to ping Kafka during an outage.
@@ -58,6 +58,9 @@ from microos.settings._kafka_url import LEGAL_TOPIC
 PROMPT_REJECTION = 3.0
 """Seconds after which a rejection may be that of a resend, although no connection was lost."""
 
+REPEAT_SILENCE = 30.0
+"""Seconds after a lost connection during which librdkafka doesn't log another loss of that kind."""
+
 
 class _PublishCall(msgspec.Struct, eq=False):
     """One call to `publish`, and its delivery reports."""
@@ -77,13 +80,17 @@ class _PublishCall(msgspec.Struct, eq=False):
 
 
 class _ConnectionLosses:
-    """Counts lost connections, which librdkafka only reports to a logger."""
+    """Notes when a connection was last lost, which librdkafka only reports to a logger."""
 
-    count = 0
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self.latest = -inf
 
     def log(self, level: int, template: str, facility: str, *arguments: str) -> None:
-        if facility in ("FAIL", "REQTMOUT"):
-            self.count += 1
+        # A connection that never opened, such as one to a broker that is down, carried no record.
+        never_opened = any("in state CONNECT" in each for each in arguments)
+        if facility in ("FAIL", "REQTMOUT") and not never_opened:
+            self.latest = self._now()
 
 
 class _LoopCalls:
@@ -164,7 +171,7 @@ class KafkaProducer:
         self._known_topics: set[str] = set()
         """The topics that are known to exist."""
         self._preparing = trio.StrictFIFOLock()
-        self._losses = _ConnectionLosses()
+        self._losses = _ConnectionLosses(self._clock.now)
         self._is_down = False
         self._ping_at = -inf
         """During an outage, callers fail with `_ping_error` until the next ping is due."""
@@ -212,7 +219,6 @@ class KafkaProducer:
         if calls is None:
             calls = _LoopCalls(scheduler, self._queue, on_idle=partial(self._loops.pop, scheduler))
             self._loops[scheduler] = calls
-        losses = self._losses.count
         queued_at = self._clock.now()
         calls.add(call)
         try:
@@ -226,7 +232,7 @@ class KafkaProducer:
         if has_timed_out or call.report_error is not None:
             self._known_topics -= topics  # Somebody may have deleted them.
             is_slow = self._clock.now() - queued_at > PROMPT_REJECTION
-            may_be_resent = is_slow or self._losses.count > losses
+            may_be_resent = is_slow or self._losses.latest > queued_at - REPEAT_SILENCE
             raise self._not_delivered(call, timeout, may_be_resent=may_be_resent)
         return call.positions
 
@@ -324,6 +330,7 @@ class KafkaProducer:
 
         options = self._cluster.producer_options()
         options |= {"error_cb": on_error, "logger": self._losses, "log_level": 6}
+        options["log.connection.close"] = True  # A URL may turn it off, which would hide losses.
         producer = self._producer = Producer(options)
         arguments = producer, trio.lowlevel.current_trio_token()
         threading.Thread(None, self._poll, "microos-kafka-producer", arguments, daemon=True).start()

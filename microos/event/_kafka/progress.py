@@ -50,6 +50,8 @@ class CommitOrigin(msgspec.Struct, frozen=True, array_like=True):
     hold: float
     """Seconds for which other clusters must leave the group alone, which may be infinite."""
     topic_id: str = ""
+    kafka_id: str = ""
+    """The ID of the Kafka cluster that has the topic."""
 
 
 class _OffsetMetadata(msgspec.Struct, frozen=True, array_like=True):

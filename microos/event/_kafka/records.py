@@ -187,12 +187,14 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     # cluster's name, and a stream processor takes our headers along to another topic. Dead letters
     # stay ours under any name, because a cluster that has restored our backup reads them.
     own_prefix = _source(cluster, "")
-    is_ours = (
+    is_from_microos = (
         headers.get("ce_type") == topic
         and list(headers)[: len(_LEADING_HEADERS)] == _LEADING_HEADERS
-        and (headers["ce_source"].startswith(own_prefix) or topic.endswith(DEAD_LETTER_SUFFIX))
     )
-    if not is_ours:
+    is_ours = is_from_microos and (
+        headers["ce_source"].startswith(own_prefix) or topic.endswith(DEAD_LETTER_SUFFIX)
+    )
+    if not is_from_microos:
         # Releases up to 0.7 retried dead letters through Kafka. On a record that was derived from
         # such a retry, these headers would make all other groups skip it.
         for name in _REDELIVERY:

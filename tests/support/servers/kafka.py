@@ -48,6 +48,12 @@ _SETTINGS = {
     "broker.heartbeat.interval.ms": 300,
 }
 
+_ACL_SETTINGS = {
+    "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "allow.everyone.if.no.acl.found": "true",
+}
+"""These let a test deny access to its own topics."""
+
 
 def _free_address() -> str:
     return f"127.0.0.1:{free_port()}"
@@ -123,7 +129,7 @@ class KafkaServer(Server):
 def running_kafka() -> Iterator[KafkaServer]:
     """Run a new cluster of one broker, without TLS or authentication."""
     with TemporaryDirectory(prefix="microos-kafka-") as folder:
-        server = KafkaServer(Path(folder), 0, [_free_address()])
+        server = KafkaServer(Path(folder), 0, [_free_address()], settings=_ACL_SETTINGS)
         server.format()
         try:
             server.start()

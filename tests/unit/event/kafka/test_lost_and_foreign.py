@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 import signal
+import socket
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from socket import AF_INET, SOCK_STREAM
 from threading import Timer
 from typing import Any
 
+import msgspec
 import pytest
-from confluent_kafka import Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, ConfigResource  # type: ignore[attr-defined]
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import (  # type: ignore[attr-defined]
+    AclBinding,
+    AclBindingFilter,
+    AdminClient,
+    ConfigResource,
+)
 from confluent_kafka.cimpl import NewTopic
 
 import microos
 from microos import blocking
+from microos.event._groups.commands import PartitionProgress, UnackedEvent
 from microos.event._kafka.producer import PROMPT_REJECTION
+from microos.event._kafka.progress import origin_of, to_commit
+from microos.event._kafka.reader import DISCOVERY_INTERVAL
 from microos.settings._kafka_url import parse_url
 from tests.support.processes import eventually, suspend
 from tests.support.servers.kafka import KafkaServer
@@ -57,6 +68,21 @@ class Kafka:
 
     def expire(self, topic: str) -> None:
         wait(self.admin.delete_records([TopicPartition(self.prefix + topic, 0, -1)]))
+
+    def consumer(self, group: str) -> closing[Consumer]:
+        return closing(Consumer(self._options | {"group.id": self.prefix + group}))
+
+    @contextmanager
+    def denying(self, topic: str, operation: str = "ALL") -> Iterator[None]:
+        subject: Any = "TOPIC", self.prefix + topic, "LITERAL", "User:*", "*"
+        rules: Any = [(operation, "DENY"), ("ALL", "ALLOW")]
+        everything: Any = "ANY", "ANY"
+        for rule in rules:
+            wait(self.admin.create_acls([AclBinding(*subject, *rule)]))
+        matching = AclBindingFilter(*subject, *everything)
+        eventually(lambda: len(self.admin.describe_acls(matching).result()) == 2, "the ACLs apply")
+        yield
+        wait(self.admin.delete_acls([matching]))
 
     def produce(self, topic: str, *numbers: int, **options: Any) -> None:
         producer = Producer(self._options)
@@ -225,7 +251,7 @@ def test_a_group_that_starts_at_the_end_gets_later_events_whatever_their_timesta
 
 
 def test_a_second_cluster_stands_by_until_it_adopts_the_group(
-    server: Kafka, tmp_path: Path
+    server: Kafka, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     live, copy = Mailer(), Mailer()
     with server.open(live.service, data_dir=tmp_path / "live"):
@@ -247,6 +273,7 @@ def test_a_second_cluster_stands_by_until_it_adopts_the_group(
     # The former owner may delete its own group, but not the offsets.
     with server.open(data_dir=tmp_path / "live") as node:
         node.events.delete_group("mail")
+    assert "which belong to another cluster" in caplog.text
     with server.open(copy.service, data_dir=tmp_path / "copy"):
         assert wait(server.admin.describe_consumer_groups([server.prefix + "mail"]))
         server.produce(TOPIC, 4)
@@ -283,6 +310,127 @@ def test_wildcards_leave_out_the_topics_of_a_longer_prefix(
         assert [each.value for each in node.events.search("**", since=-1)] == ["ours"]
         with pytest.raises(microos.RejectedError, match="another cluster uses the prefix"):
             node.events.topic(theirs.removeprefix(ours) + "new").publish(0, timeout=PATIENCE)
+
+
+def test_a_group_keeps_a_topic_that_a_later_prefix_covers(server: Kafka, tmp_path: Path) -> None:
+    mailer = Mailer("*.placed")
+    server.create("eu.placed")
+    with server.open(mailer.service, data_dir=tmp_path):
+        server.produce("eu.placed", 1)
+        mailer.wait_for(1)
+    server.create("eu.microos.prefix")
+    server.produce("eu.placed", 2)
+    with server.open(mailer.service, data_dir=tmp_path):
+        mailer.wait_for(2)
+
+
+def test_a_hidden_topic_only_affects_the_status_of_its_own_group(
+    server: Kafka, tmp_path: Path
+) -> None:
+    with server.open(Mailer().service, data_dir=tmp_path):
+        pass
+    with server.denying(TOPIC), server.open(data_dir=tmp_path) as node:
+        assert TOPIC in node.events.groups()[0].rejection
+        node.events.delete_group("mail")
+        assert not node.events.groups()
+
+
+def test_a_topic_that_is_denied_for_a_while_does_not_count_as_deleted(server: Kafka) -> None:
+    mailer = Mailer("order.*")
+    server.create(TOPIC)
+    server.create("order.paid")
+    with server.open(mailer.service) as node:
+        server.produce(TOPIC, 1)
+        mailer.wait_for(1)
+        with server.denying(TOPIC):
+            assert TOPIC in finding(node, "group_rejected")
+            time.sleep(2 * DISCOVERY_INTERVAL)
+            server.produce("order.paid", 2)
+            mailer.wait_for(2)
+        server.produce(TOPIC, 3)
+        mailer.wait_for(3)
+        eventually(lambda: not node.events.groups()[0].rejection, "it ends", timeout=PATIENCE)
+        assert not node.events.groups()[0].lost_topics
+
+
+@pytest.mark.parametrize("operation", ["ALL", "READ"])
+def test_a_denied_topic_does_not_hold_up_the_other_dead_letters_after_a_restore(
+    server: Kafka, operation: str
+) -> None:
+    service = microos.Service("shop")
+
+    @service.on(TOPIC, "order.paid", group="mail", durable=True, attempts=1)
+    def mail(number: int) -> None:
+        raise ValueError("no mail server")
+
+    def wait_for_letters(*numbers: int) -> None:
+        eventually(
+            lambda: sorted(each.value for each in node.events.dead_letters("mail")) == [*numbers],
+            f"the dead letters are {numbers}",
+            timeout=PATIENCE,
+        )
+
+    with server.open(service) as node:
+        backup = node.backup()
+        node.events.topic(TOPIC).publish(1, timeout=PATIENCE)
+        node.events.topic("order.paid").publish(2, timeout=PATIENCE)
+        wait_for_letters(1, 2)
+        eventually(lambda: not node.events.groups()[0].lag, "both are committed", timeout=PATIENCE)
+        with server.denying("order.paid.dlq", operation):
+            node.restore(backup)
+            wait_for_letters(1)
+
+
+def test_only_the_offset_of_a_mirrored_commit_applies(server: Kafka) -> None:
+    mailer = Mailer()
+    server.create(TOPIC)
+    with server.open(mailer.service):
+        server.produce(TOPIC, 0)
+        mailer.wait_for(0)
+    server.produce(TOPIC, 1, 2, 3)
+
+    # MirrorMaker commits a translated offset with the metadata from the other Kafka cluster, which
+    # here says that the two events after the first have been handled.
+    with server.consumer("mail") as consumer:
+        (commit,) = consumer.committed([TopicPartition(server.prefix + TOPIC, 0)], PATIENCE)
+        origin = origin_of(commit.metadata)
+        assert origin and origin.kafka_id
+        origin = msgspec.structs.replace(origin, topic_id="other", kafka_id="other")
+        progress = PartitionProgress(0, 102, (UnackedEvent(100, 0, False, 0),))
+        _, metadata = to_commit(progress, 0, origin)
+        consumer.commit(offsets=[TopicPartition(commit.topic, 0, 1, metadata)], asynchronous=False)
+
+    with server.open(mailer.service):
+        mailer.wait_for(1, 2, 3)
+    assert sorted(mailer.handled) == [0, 1, 2, 3]
+
+
+def test_a_rejection_is_uncertain_while_a_lost_connection_may_go_unlogged(
+    server: Kafka, kafka_server: KafkaServer
+) -> None:
+    server.url += "&log.connection.close=false"
+    server.create(TOPIC, {"max.message.bytes": "1000"})
+    with server.open() as node:
+        topic = node.events.topic(TOPIC)
+        topic.publish("small", timeout=PATIENCE)
+
+        # End this process's connections to the broker, as if the broker had closed them.
+        port = int(kafka_server.address.rpartition(":")[2])
+        for path in filter(Path.is_socket, [*Path("/dev/fd").iterdir()]):
+            with suppress(OSError), socket.fromfd(int(path.name), AF_INET, SOCK_STREAM) as each:
+                if each.getpeername() == ("127.0.0.1", port):
+                    each.shutdown(socket.SHUT_RD)
+
+        def can_publish() -> bool:
+            with suppress(microos.UnavailableError, microos.UncertainError):
+                topic.publish("small", timeout=PATIENCE)
+                return True
+            return False
+
+        time.sleep(1.0)  # The producer's thread has to notice first.
+        eventually(can_publish, "it has reconnected", timeout=PATIENCE)
+        with pytest.raises(microos.UncertainError, match="too large"):
+            topic.publish("large" * 1000, timeout=PATIENCE)
 
 
 def test_new_topics_do_not_inherit_the_brokers_cleanup_policy(server: Kafka) -> None:

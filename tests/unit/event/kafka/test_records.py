@@ -60,11 +60,13 @@ def test_distinct_events_of_other_producers_have_distinct_ids() -> None:
     assert events[0].id == read_structured(source="/a").id == "/a 1"
 
 
-def test_only_our_own_record_can_be_a_retry_for_one_group() -> None:
+def test_only_a_record_from_microos_can_be_a_retry_for_one_group() -> None:
     marks = {FAILED_GROUP: "mail", FAILED_ID: "1"}
     value, headers = to_kafka(EventRecord(TOPIC, "", "1", 1, "node", b"\x01", "", marks), "shop")
 
     assert read(value, headers).metadata == marks
+    renamed = [(name, "/old/node" if name == "ce_source" else text) for name, text in headers]
+    assert read(value, renamed).metadata == marks
     assert read(value, headers, topic="derived").metadata == {"type": TOPIC}
     assert read(value, [(f"ce_{FAILED_GROUP}", "mail")]).metadata == {}
 
