@@ -25,6 +25,7 @@ from microos._node.internals import features_of
 from microos._node.startup.recover import recover
 from microos.db import _outbox_owners, outbox_table
 from microos.db._outbox_tasks import id_prefix
+from microos.task import _handle
 from tests.support.processes import TIMEOUT, eventually
 
 pytestmark = pytest.mark.slow
@@ -268,7 +269,10 @@ def test_a_table_that_is_created_again_has_no_owner(engine: sa.Engine, tmp_path:
 
 @on("postgresql")
 @pytest.mark.parametrize("locale", ["da", "cy", "en-u-kn"])
-def test_a_waiting_task_is_found_in_any_collation(engine: sa.Engine, locale: str) -> None:
+def test_a_waiting_task_is_found_in_any_collation(
+    engine: sa.Engine, locale: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_handle, "RELAY_GRACE", 0.0)  # Each lookup would wait for the relay.
     run(
         engine,
         f"CREATE COLLATION unusual (provider = icu, locale = '{locale}')",
