@@ -247,16 +247,17 @@ async def test_a_failover_is_remembered_across_settings_and_backups(tmp_path: Pa
 
 
 async def test_no_handle_writes_to_a_durable_bucket_without_the_synchronous_standby() -> None:
-    with running("postgresql") as server:
-        async with opened({"backend": server.url}) as node:
+    with primary_and_standby() as (primary, standby):
+        sql(primary.url, "ALTER SYSTEM SET synchronous_commit = 'local'")
+        sql(primary.url, "ALTER SYSTEM SET synchronous_standby_names = '*'")
+        sql(primary.url, "SELECT pg_reload_conf()")
+        state = "SELECT max(sync_state) FROM pg_stat_replication"
+        await until(lambda: sql(primary.url, state) == "sync")
+        async with opened({"backend": primary.url}) as node:
             await stock(node).put("book", 1)
-            sql(server.url, "ALTER SYSTEM SET synchronous_commit = 'local'")
-            sql(server.url, "ALTER SYSTEM SET synchronous_standby_names = '*'")
-            server.stop()
-            server.start()
-            await node.kv.bucket("pages", int).put("home", 1, timeout=PATIENCE)
+            standby.stop()
             with pytest.raises(UncertainError):
-                await stock(node, durable=False).put("lamp", 1, timeout=1)
+                await stock(node, durable=False).put("lamp", 1, timeout=3)
 
 
 async def test_open_connections_leave_a_primary_that_does_not_know_of_its_successor() -> None:
