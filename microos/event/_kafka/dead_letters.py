@@ -68,7 +68,7 @@ async def recover_dead_letters(
         log = context.kernel.log
         await log.execute(GroupStateMachine, command, timeout=TIMEOUT, session=session)
 
-    # Kafka's ACLs may deny us a topic for good, which must not hold up the others. So we ask about
+    # Kafka's ACLs may deny us a topic permanently, which must not hold up the rest. So we ask about
     # one pattern at a time, and read one topic at a time.
     def skip(topic: str, error: RejectedError) -> None:
         warn(f"the restore cannot bring back the dead letters in {topic!r}: {error}")
