@@ -47,7 +47,7 @@ POSTGRESQL_VIEW = """
 def drop_view(table: sa.Table, connection: sa.Connection, **_: Any) -> None:
     """Forget the owner when SQLAlchemy drops the table, as a test's `drop_all` does."""
     if connection.dialect.name in WITH_VIEW:
-        connection.execute(sa.DDL(f"DROP VIEW IF EXISTS {_full_name(table, connection)}"))
+        connection.execute(sa.DDL(f"DROP VIEW IF EXISTS {_full_name(table, connection)}"))  # type: ignore[no-untyped-call]
 
 
 def read_owner(connections: SQLConnections, table: sa.Table) -> str:
