@@ -279,4 +279,4 @@ async def test_doctor_reports_unmoved_sessions_but_no_cache(redis_url: str) -> N
         assert await unmoved() == []
         assert await node.kv.buckets() == ["pages", "sessions"]
         with pytest.raises(RejectedError, match="has no keys"):
-            await admin(node, "kv.move", bucket="sesions", destination="engine", discard=True)
+            await admin(node, "kv.move", bucket="baskets", destination="engine", discard=True)
