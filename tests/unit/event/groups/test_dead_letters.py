@@ -227,7 +227,12 @@ def test_a_retry_does_not_repeat_the_skipped_dead_letters_that_format_6_no_longe
             await cluster.sleep(2.0)
             assert mailer.handled == []
             await skip(1)
-        assert await events.retry("order.placed") == 6
+            with pytest.raises(ConflictError, match="4 of the group 'mailer'"):
+                await events.retry("order.placed")
+            letters = {each.value: each.id for each in await events.dead_letters("mailer")}
+            for value in (0, 2, 3, 4):
+                assert await events.retry_one("mailer", letters[value])
+        assert await events.retry("order.placed") == (2 if is_audit_log_full else 6)
         await cluster.sleep(2.0)
         assert mailer.handled == [0, 2, 3, 4, 5, 6]
         assert await gauges(cluster) == [0, 0, 0]
