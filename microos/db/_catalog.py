@@ -291,9 +291,7 @@ class Catalog:
 
         null_rows = pages(self._backend, table.name, is_null(field, started, since))
         # Cassandra's index of nulls lacks the rows whose writer didn't know of the column.
-        if hasattr(type(self._backend), "scan_nulls") and (
-            not since or is_last_pass(self._listed.get(table.name, _Entry()))
-        ):
+        if hasattr(type(self._backend), "scan_nulls"):
             null_rows = self._backend.scan_nulls(table.name, field)  # type: ignore[attr-defined]
 
         # Rewrite all columns, including any that another node has added since our last check.

@@ -70,8 +70,11 @@ async def recover_dead_letters(
 
     # Kafka's ACLs may deny us a topic permanently, which must not hold up the rest. So we ask about
     # one pattern at a time, and read one topic at a time.
+    denied: list[str] = []
+
     def skip(topic: str, error: RejectedError) -> None:
-        warn(f"the restore cannot bring back the dead letters in {topic!r}: {error}")
+        denied.append(topic)
+        warn(f"cannot recover the dead letters in {topic!r} until a consumer restarts: {error}")
 
     # A dead letter reaches our log before Kafka, so we look at them in the opposite order.
     unread: dict[str, dict[Partition, range]] = {}
@@ -114,7 +117,8 @@ async def recover_dead_letters(
         ]
         if letters:
             await report(letters, is_last=False)
-    await report((), is_last=True)
+    if not denied:  # Otherwise the next consumer to start looks again.
+        await report((), is_last=True)
 
 
 async def _positions_by_id(context: ConsumerContext, event_filter: EventFilter) -> dict[str, int]:

@@ -291,8 +291,10 @@ class EngineBucket(Bucket[T]):
     def _run_with_marker(
         self, path: DataPath | None, request: EngineRequest, marker: bytes | None, wait: float
     ) -> Awaitable[list[BackendResult]]:
-        # A handle without `durable=True` must not weaken a bucket that others rely on.
-        if isinstance(request, EngineWrite) and not request.is_durable and self._is_recorded():
+        # A handle without `durable=True` must not weaken a bucket that others rely on. But a name
+        # stays recorded after its bucket has been emptied, and may then be reused on a cache.
+        may_rely = self._is_recorded() and (marker is not None or self._markers.are_kept)
+        if may_rely and isinstance(request, EngineWrite) and not request.is_durable:
             request = msgspec.structs.replace(request, is_durable=True)
         if marker is not None:
             request = msgspec.structs.replace(request, marker=marker_of(self.name, marker))
@@ -337,7 +339,8 @@ class EngineBucket(Bucket[T]):
 
         async def mark() -> bytes | None:
             wait = self._time_left(deadline)
-            version = await markers.add(self.name, wait, is_durable=True)
+            is_durable = self._is_durable or markers.are_kept
+            version = await markers.add(self.name, wait, is_durable=is_durable)
             return version if markers.are_kept else None
 
         # A recorded location needs no quorum, which the engine's buckets must not depend on.

@@ -355,7 +355,7 @@ def test_a_topic_that_is_denied_for_a_while_does_not_count_as_deleted(server: Ka
 
 @pytest.mark.parametrize("operation", ["ALL", "READ"])
 def test_a_denied_topic_does_not_hold_up_the_other_dead_letters_after_a_restore(
-    server: Kafka, operation: str
+    server: Kafka, operation: str, tmp_path: Path
 ) -> None:
     service = microos.Service("shop")
 
@@ -370,7 +370,7 @@ def test_a_denied_topic_does_not_hold_up_the_other_dead_letters_after_a_restore(
             timeout=PATIENCE,
         )
 
-    with server.open(service) as node:
+    with server.open(service, data_dir=tmp_path) as node:
         backup = node.backup()
         node.events.topic(TOPIC).publish(1, timeout=PATIENCE)
         node.events.topic("order.paid").publish(2, timeout=PATIENCE)
@@ -379,6 +379,8 @@ def test_a_denied_topic_does_not_hold_up_the_other_dead_letters_after_a_restore(
         with server.denying("order.paid.dlq", operation):
             node.restore(backup)
             wait_for_letters(1)
+    with server.open(service, data_dir=tmp_path) as node:
+        wait_for_letters(1, 2)
 
 
 def test_only_the_offset_of_a_mirrored_commit_applies(server: Kafka) -> None:

@@ -269,3 +269,19 @@ async def test_open_connections_leave_a_primary_that_does_not_know_of_its_succes
                 assert await stock(later).incr("book", -60) == 40
             assert sql(new.url, "SELECT min(counter) FROM microos_keys") == 40
             assert await stock(node).get("book") == 40
+
+
+async def test_the_name_of_an_emptied_durable_bucket_can_be_reused_on_a_cache(
+    tmp_path: Path,
+) -> None:
+    async with opened({}, data_dir=tmp_path) as node:
+        await stock(node).put("book", 40)
+        await stock(node).delete("book")
+
+    with running_cache("redis") as server:
+        with connect(server.url) as client:
+            client.config_set("appendonly", "no")
+        async with opened({"backend": server.url}, data_dir=tmp_path) as node:
+            await stock(node, durable=False).put("book", 7)
+
+            assert await stock(node, durable=False).get("book") == 7
