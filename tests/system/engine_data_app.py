@@ -147,7 +147,8 @@ async def main() -> None:
     if kind in ("buckets", "cache"):
         await run(Buckets, step, shop, data_dir="data", kv={"backend": url})
     elif kind == "tables":
-        await run(Tables, step, shop, data_dir="data")
+        # On a busy machine, Cassandra takes a while to create a table.
+        await run(Tables, step, shop, data_dir="data", rpc={"timeout": PATIENCE})
     elif kind == "outbox" and step == "write":
         await run(Outbox, step)  # A script on its own relays nothing.
     elif kind == "outbox":
