@@ -440,7 +440,6 @@ class Events(Handle):
         with MultiStepChange(done_so_far):
             await self._kernel.log.execute(GroupStateMachine, DeleteGroup(group), timeout=timeout)
         if info.lag or info.dead_letters or kept:
-            details: dict[str, Any] = {"kept": kept} if kept else {}
             log_event(
                 self._kernel.runtime.observe,
                 "warning",
@@ -448,7 +447,7 @@ class Events(Handle):
                 group=group,
                 lag=info.lag,
                 dead_letters=info.dead_letters,
-                **details,
+                kept=kept or "nothing",
             )
 
     async def adopt_group(self, group: str, *, timeout: float = TIMEOUT) -> None:

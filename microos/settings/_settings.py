@@ -354,7 +354,7 @@ def _record_arguments(
             continue
         value = get_field(settings, name)
         if isinstance(value, tuple):
-            carried = () if original is None else get_field(original, name)
+            carried = (original and get_field(original, name)) or ()  # A list may be unset.
             pairs = [(name, each) for each in value if each not in carried]
         else:
             pairs = [(name, value)]
