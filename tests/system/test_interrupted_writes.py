@@ -217,7 +217,7 @@ def mariadb(name: str, request: pytest.FixtureRequest, stack: ExitStack) -> Setu
 
     server = stack.enter_context(running(name))
     proxy, url = stack.enter_context(proxied(server))
-    login = {"user": USER, "password": PASSWORD}
+    login: dict[str, Any] = {"user": USER, "password": PASSWORD}
     admin = stack.enter_context(pymysql.connect(host="127.0.0.1", port=port_of(server), **login))
     cursor = admin.cursor()
 

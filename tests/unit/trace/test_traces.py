@@ -226,7 +226,8 @@ def test_stored_traces_give_way_to_the_keys_of_the_application() -> None:
 
     @service.rpc
     async def report() -> None:
-        with microos.span("query", **{f"field_{number}": "x" * 200 for number in range(16)}):
+        fields: dict[str, Any] = {f"field_{number}": "x" * 200 for number in range(16)}
+        with microos.span("query", **fields):
             pass
 
     async def scenario(cluster: Cluster) -> None:

@@ -111,8 +111,8 @@ async def test_a_writable_replica_neither_acknowledges_a_write_nor_serves_a_read
     ):
         async with opened({"backend": server.url}) as node:
             hits = node.kv.bucket("hits", int)
-            reads = [partial(hits.get, "k"), node.kv.buckets]
-            writes = [
+            reads: list[Any] = [partial(hits.get, "k"), node.kv.buckets]
+            writes: list[Any] = [
                 partial(hits.put, "k", 2),
                 partial(hits.put, "k", 2, if_absent=True),
                 partial(hits.incr, "k"),
