@@ -410,13 +410,13 @@ async def restore_into_new_cluster(world: World) -> None:
 async def _adopt_outbox(site: Site) -> None:
     """Run the command that `doctor` gives for the orders' outbox, as the backup runbook says."""
 
-    async def read_advice() -> str:
-        for finding in await site.any_member().monitor.findings():
+    async def read_advice(node: microos.Node) -> str:
+        for finding in await node.monitor.findings():
             if match := re.search(r"`microos db adopt (\S+)`", finding.advice):
                 return match[1]
         raise microos.UnavailableError("the application hasn't looked at its outbox yet")
 
-    await site.command("db.adopt", outbox=await site.retry(read_advice))
+    await site.command("db.adopt", outbox=await site.operate(read_advice))
 
 
 @contextmanager
