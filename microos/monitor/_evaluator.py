@@ -27,6 +27,7 @@ from microos.gossip.members import MemberState, listed_members
 from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
 from microos.monitor._cpu_rules import blame_cpu, cpu_shortages, is_excused, without_delayed_tests
 from microos.monitor._culprit_rules import blame_culprits
+from microos.monitor._engine_rules import ENGINE_RULES
 from microos.monitor._event_rules import EVENT_RULES
 from microos.monitor._findings import LEVELS, UNKNOWN_TIME, Finding, subject_link
 from microos.monitor._lock_rules import check_locks
@@ -45,6 +46,7 @@ RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *QUORUM_RULES,
     check_network,
     *NODE_RULES,
+    *ENGINE_RULES,
     check_peerings,
     check_ambiguous_services,
     *SERVICE_RULES,
