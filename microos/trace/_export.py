@@ -125,8 +125,9 @@ def _zipkin_sender(url: str, timeout: float) -> Send:
             opener.open(request, timeout=timeout).close()
         except HTTPError as error:
             error.close()
-            # Zipkin responds with 500 if its storage has failed, and with 400 to a bad span.
-            if error.code in (408, 429, 500, 502, 503, 504):
+            # Zipkin responds before it stores the spans, so a 500 is about the request rather than
+            # an outage. To repeat it would hold up all later traces.
+            if error.code in (408, 429, 502, 503, 504):
                 raise UnavailableError(str(error)) from error
             raise
         except (OSError, HTTPException) as error:

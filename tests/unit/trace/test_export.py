@@ -194,8 +194,10 @@ def _texts(attributes: Iterable[KeyValue]) -> dict[str, str]:
 )
 @pytest.mark.parametrize(
     ("failures", "is_retried"),
-    [([400], False), ([413], False), ([302], False), ([429, 502, 503, 504, None] * 4, True)],
-    ids=["400", "413", "302", "outage"],
+    [
+        *(pytest.param([status], False, id=str(status)) for status in (302, 400, 413, 500)),
+        pytest.param([429, 502, 503, 504, None] * 4, True, id="outage"),
+    ],
 )
 @pytest.mark.slow
 def test_every_exporter_outlasts_an_outage_but_never_repeats_a_rejected_trace(
