@@ -11,6 +11,10 @@ most `SCAN_ROWS_MAX` rows per page.
 An index omits nulls, but a search for None or for a field's default must find them. Each row
 therefore lists its null fields in the indexed column `_nulls`.
 
+A write whose outcome is uncertain may have been accepted but not committed. The next Paxos round
+for its row, such as a read by ID, then commits it to a quorum, but a search is no such round. So we
+remember these rows, and read them before we search their table, or else at the next health check.
+
 Unsorted searches return rows in token order, that is, ordered by the hash of the row ID.
 """
 
@@ -88,6 +92,9 @@ An update leaves a tombstone in each null column, and by default a read fails if
 PURGE_BATCH_SIZE = 1000
 """The maximum number of rows that one call to `purge` deletes."""
 
+UNSETTLED_MAX = 1000
+"""How many rows may have a write of unknown outcome before we refuse to write."""
+
 INDEX_TIMEOUT = 5.0
 """Seconds to wait for an index to become available after its creation or a server restart."""
 
@@ -150,6 +157,11 @@ class CassandraBackend:
         """The result of the latest call to `tables`."""
         # Paxos rounds for the same row abort each other and can time out, so ours take turns.
         self._row_locks = [threading.Lock() for _ in range(8 * threads)]
+        self._unsettled: set[tuple[str, str]] = set()
+        """The table and ID of each row whose last write may be accepted but not committed.
+
+        A row is only added or removed by the holder of its lock.
+        """
 
     def classify_error(self, error: Exception) -> type[MicroosError] | None:
         """See `DatabaseBackend`."""
@@ -283,7 +295,26 @@ class CassandraBackend:
         statement = f'SELECT {_quoted(COLUMNS)} FROM {self._path(table)} WHERE "_id" = ?'
         with self._row_lock(id):
             row = self._execute(statement, [id], is_serial=True).one()
+            self._unsettled.discard((table, id))
         return None if row is None else StoredRow(*row)
+
+    def settle_next(self, table: str | None = None) -> bool:
+        """Decide one uncertain write to a table, or to any, and return whether there was one."""
+        # Other threads change the set, so iterate over a copy.
+        key = next((key for key in self._unsettled.copy() if table in (None, key[0])), None)
+        if key is None:
+            return False
+        try:
+            self.read(*key)
+        except driver.InvalidRequest:
+            if key[0] in self._columns():
+                raise
+            self._unsettled.discard(key)  # The write is gone with its table.
+        return True
+
+    def _settle(self, table: str) -> None:
+        while self.settle_next(table):
+            pass
 
     def _row_lock(self, id: str) -> threading.Lock:
         return self._row_locks[hash(id) % len(self._row_locks)]
@@ -292,12 +323,13 @@ class CassandraBackend:
         """See `DatabaseBackend`."""
         (write,) = writes
         id = write.row.id
+        key = (write.table, id)
         path = self._path(write.table)
         values = self._column_values(write)
         if write.version:
             changes = ", ".join(f'"{name}" = ?' for name in values)
             update = f'UPDATE {path} SET {changes} WHERE "_id" = ? IF "_version" = ?'
-            return self._execute_conditional(update, id, [*values.values(), id, write.version])
+            return self._execute_conditional(update, key, [*values.values(), id, write.version])
 
         placeholders = ", ".join("?" * len(values))
         insert = (
@@ -306,7 +338,7 @@ class CassandraBackend:
         )
         # Leave columns unset, because Cassandra would write a tombstone for each null.
         parameters = [UNSET_VALUE if value is None else value for value in values.values()]
-        return self._execute_conditional(insert, id, [*parameters, id])
+        return self._execute_conditional(insert, key, [*parameters, id])
 
     def _column_values(self, write: RowWrite) -> dict[str, Any]:
         """Return the new value of each of a table's columns, except for the primary key."""
@@ -331,15 +363,29 @@ class CassandraBackend:
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
         statement = f'DELETE FROM {self._path(table)} WHERE "_id" = ? IF "_version" = ?'
-        return self._execute_conditional(statement, id, [id, version])
+        return self._execute_conditional(statement, (table, id), [id, version])
 
-    def _execute_conditional(self, statement: str, id: str, values: Sequence[Any]) -> bool:
-        """Execute a lightweight transaction, and return whether it was applied."""
-        with self._row_lock(id):
-            return bool(self._execute(statement, values, driver_may_retry=False).was_applied)
+    def _execute_conditional(
+        self, statement: str, key: tuple[str, str], values: Sequence[Any]
+    ) -> bool:
+        """Execute a lightweight transaction on a table and ID, and return whether it applied."""
+        if len(self._unsettled) >= UNSETTLED_MAX:
+            raise UnavailableError(
+                f"table {key[0]!r}: Cassandra has left the outcome of {UNSETTLED_MAX} writes open, "
+                "so nothing more was written; check its servers, and try again",
+                reason="storage",
+            )
+        with self._row_lock(key[1]):
+            try:
+                return bool(self._execute(statement, values, driver_may_retry=False).was_applied)
+            except Exception as error:
+                if self.classify_error(error) in (UncertainError, None):
+                    self._unsettled.add(key)
+                raise
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
         """See `DatabaseBackend`."""
+        self._settle(table)
         if query.order or query.reverse:
             return self._search_sorted(table, query)
         after_id = None
@@ -347,22 +393,27 @@ class CassandraBackend:
             _, after_id = query.after
         return [row for row, _ in islice(self._rows(table, query, after_id), query.limit)]
 
-    def scan_nulls(self, table: str, field: str) -> Iterator[Sequence[StoredRow]]:
-        """Read a whole table, and yield the rows in which a field is null, a page at a time.
+    def scan_nulls(
+        self, table: str, field: str, after: str = ""
+    ) -> Iterator[tuple[str, Sequence[StoredRow]]]:
+        """Read a table, and yield each page's last ID and its rows in which a field is null.
 
         A row that is older than the field, or than `_nulls` itself, doesn't list the field there,
         so we add it. `Catalog.fill` calls this before any search relies on that index.
+
+        Args:
+            after: The ID of the row to resume after.
         """
-        # The condition skips what is left of deleted rows.
-        select = (
-            f'SELECT {_quoted((*COLUMNS, field))} FROM {self._path(table)} WHERE "_expires" > ? '
-            "ALLOW FILTERING"
-        )
-        results = self._fetch(select, [0], FETCH_SIZE)
-        nulls = (StoredRow(*row) for *row, value in results if value is None)
-        while rows := list(islice(nulls, FETCH_SIZE)):
-            self._index_nulls(table, field, [row.id for row in rows])
-            yield rows
+        self._settle(table)
+        select = f"SELECT {_quoted((*COLUMNS, field))} FROM {self._path(table)}"
+        is_present = WhereClause('"_expires" > ?', [0])  # Skip what is left of deleted rows.
+        results = self._scan(select, is_present, after or None, FETCH_SIZE)
+        while page := list(islice(results, FETCH_SIZE)):
+            rows = [StoredRow(*row) for *row, value in page if value is None]
+            if rows:
+                self._index_nulls(table, field, [row.id for row in rows])
+            last_id, *_ = page[-1]
+            yield last_id, rows
 
     def _index_nulls(self, table: str, field: str, ids: Sequence[str]) -> None:
         """Add a field to `_nulls` in those of these rows that should list it."""
@@ -406,6 +457,7 @@ class CassandraBackend:
 
     def count(self, table: str, query: RowQuery) -> int:
         """See `DatabaseBackend`."""
+        self._settle(table)
         clauses, client_side = split_conditions(query)
         if client_side:
             return sum(1 for _ in self._rows(table, query))

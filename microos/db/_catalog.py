@@ -13,8 +13,9 @@ another server once we have reconnected. Learning it again starts with the datab
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -32,8 +33,10 @@ from microos.db._backend import (
     StoredRow,
 )
 from microos.db._fields import IndexedFields
-from microos.db._messages import TableDefinition
+from microos.db._messages import FieldDefault, TableDefinition
 from microos.errors import LimitError, RejectedError, UnavailableError
+
+T = TypeVar("T")
 
 CATALOG_TABLE = "microos_tables"
 """The table that holds the catalog, unless the backend names another in `catalog_table`."""
@@ -47,6 +50,22 @@ SETTLE_TIME = 15_000_000
 FILL_WAIT = 5.0
 """Seconds that a search waits for another thread to fill its column: the default `rpc.timeout`."""
 
+CHECKPOINT_INTERVAL = 1_000_000
+"""Microseconds after which a pass over a column notes in the catalog how far it has come."""
+
+DECLARATIONS_MAX = 1000
+"""How many sets of defaults a node remembers having written to the catalog."""
+
+
+class _Pass(msgspec.Struct, frozen=True):
+    """A pass over the rows in which a column is null. Times are in Unix microseconds."""
+
+    started: int
+    since: int
+    """Rows that were last written before this time need no filling."""
+    after: str = ""
+    """The ID of the last row that is done."""
+
 
 class _Entry(msgspec.Struct, frozen=True):
     """The data of a table's row in the catalog."""
@@ -55,6 +74,14 @@ class _Entry(msgspec.Struct, frozen=True):
     """The fields whose column has been filled from the records that are older than it."""
     added: dict[str, int] = {}
     """When each column that a node may have left null since was added, in Unix microseconds."""
+    passes: dict[str, _Pass] = {}
+    """By field, the pass that is under way or was interrupted. Any node can resume it."""
+    defaults: dict[str, FieldDefault | None] = {}
+    """The defaults that applications have last declared, for the searches of operators."""
+
+    def is_complete(self, field: str) -> bool:
+        """Return whether a field's column needs no more filling."""
+        return field in self.filled and field not in self.added
 
 
 class Catalog:
@@ -76,6 +103,8 @@ class Catalog:
         """The entries of the tables that we have found in the catalog."""
         self._complete: dict[tuple[str, str], int] = {}
         """By table and field, when we last began a check that found the field in every record."""
+        self._declared: set[tuple[str, str]] = set()
+        """The name and the defaults of each table definition that we have noted in the catalog."""
         self._has_catalog = False
         self._preparing = threading.Lock()
         self._filling: dict[tuple[str, str], threading.Lock] = {}
@@ -101,6 +130,7 @@ class Catalog:
         self._cached = {}
         self._listed = {}
         self._complete = {}
+        self._declared = set()
         self._has_catalog = False
 
     def _require_same_database(self) -> None:
@@ -146,14 +176,37 @@ class Catalog:
         cached = self._cached
         table = cached.get(schema.name)
         declared = schema.fields or {}
-        if table is not None and declared.items() <= table.kinds.items():
-            return table
-        # Ask before taking the lock, or during an outage, threads would time out one after another.
-        self._require_same_database()
-        with self._preparing:
-            table = self._prepare_table(schema)
-            cached[schema.name] = table
+        if table is None or not declared.items() <= table.kinds.items():
+            # Ask before taking the lock, or in an outage, threads would time out one after another.
+            self._require_same_database()
+            with self._preparing:
+                table = self._prepare_table(schema)
+                cached[schema.name] = table
+        if schema.defaults and (schema.name, schema.defaults) not in self._declared:
+            self._declare_defaults(schema)
         return table
+
+    def _declare_defaults(self, schema: TableDefinition) -> None:
+        declared = self._declared
+        try:
+            decoded = msgspec.json.decode(schema.defaults, type=dict[str, FieldDefault | None])
+        except msgspec.DecodeError as error:
+            raise RejectedError(f"table {schema.name!r}: invalid defaults: {error}") from error
+        defaults = {field: decoded[field] for field in schema.fields or () if field in decoded}
+
+        def note_defaults(entry: _Entry | None) -> _Entry:
+            entry = entry or _Entry()
+            return replace(entry, defaults=entry.defaults | defaults)
+
+        self._update(schema.name, note_defaults)
+        if len(declared) >= DECLARATIONS_MAX:
+            declared.clear()
+        declared.add((schema.name, schema.defaults))
+
+    def defaults(self, table: str) -> dict[str, FieldDefault]:
+        """Return the defaults that applications have last declared for a table, on any node."""
+        entry = self._update(table, lambda entry: entry or _Entry())
+        return {field: default for field, default in entry.defaults.items() if default is not None}
 
     def _tables_unless_lost(self, name: str) -> Mapping[str, FieldKinds]:
         """Return all tables, or raise if the one with this name lacks records that it once had."""
@@ -209,7 +262,8 @@ class Catalog:
         def note_addition(entry: _Entry | None) -> _Entry:
             entry = entry or _Entry()
             filled = tuple(field for field in entry.filled if field not in fields)
-            return _Entry(filled, entry.added | dict.fromkeys(fields, self._now()))
+            added = entry.added | dict.fromkeys(fields, self._now())
+            return replace(entry, filled=filled, added=added, passes=_without(entry.passes, fields))
 
         # If the table was restored from an older dump, the catalog says that these columns are
         # filled. Correct that first, in case we crash. Indexing can take long, and other nodes
@@ -251,65 +305,98 @@ class Catalog:
         up to the first one that starts `SETTLE_TIME` after the column was added.
         """
         for field in fields:
-            entry = self._listed.get(table.name, _Entry())
-            if field not in entry.filled:
-                self._fill_once(table, field)
-            elif field in entry.added:
-                self._fill_column(table, field, since=entry.added[field] - SETTLE_TIME)
+            if self._listed.get(table.name, _Entry()).is_complete(field):
+                continue
+            # A pass can take long, so it gets one thread, and leaves the others to other requests.
+            lock = self._filling.setdefault((table.name, field), threading.Lock())
+            if not lock.acquire(timeout=FILL_WAIT):
+                raise _still_indexing(table.name, field)
+            try:
+                self._fill_column(table, field)
+            finally:
+                lock.release()
 
-    def _fill_once(self, table: IndexedFields, field: str) -> None:
-        """Make the pass over all null rows, or wait for the thread that is making it."""
-        lock = self._filling.setdefault((table.name, field), threading.Lock())
-        if not lock.acquire(timeout=FILL_WAIT):
-            raise UnavailableError(
-                f"table {table.name!r}: the field {field!r} is still being indexed; try again "
-                "later",
-                reason="storage",
-            )
-        try:
-            entry = self._update(table.name, lambda entry: entry or _Entry())
-            if field not in entry.filled:
-                self._fill_column(table, field, since=0)
-                return
-        finally:
-            lock.release()
-        self.fill(table, [field])  # The other pass may have missed the latest writes.
+    def _fill_column(self, table: IndexedFields, field: str) -> None:
+        entry = self._update(table.name, lambda entry: entry or _Entry())
+        if unfinished := entry.passes.get(field):
+            entry = self._make_pass(table, field, unfinished)
+        # A pass that began before this search may have missed the latest writes.
+        if not entry.is_complete(field):
+            since = entry.added[field] - SETTLE_TIME if field in entry.filled else 0
+            self._make_pass(table, field, _Pass(self._now(), since))
 
-    def _fill_column(self, table: IndexedFields, field: str, since: int) -> None:
-        started = self._now()
-
-        def is_last_pass(entry: _Entry) -> bool:
-            return field not in entry.added or started >= entry.added[field] + SETTLE_TIME
+    def _make_pass(self, table: IndexedFields, field: str, progress: _Pass) -> _Entry:
+        """Make the rest of a pass, and return the table's new entry."""
 
         def note_end(entry: _Entry | None) -> _Entry:
             entry = entry or _Entry()
-            filled = entry.filled if since or field in entry.filled else (*entry.filled, field)
-            added = dict(entry.added)
-            if is_last_pass(entry):
-                added.pop(field, None)
-            return _Entry(filled, added)
-
-        null_rows = pages(self._backend, table.name, is_null(field, started, since))
-        # Cassandra's index of nulls lacks the rows whose writer didn't know of the column.
-        if hasattr(type(self._backend), "scan_nulls"):
-            null_rows = self._backend.scan_nulls(table.name, field)  # type: ignore[attr-defined]
+            filled, added = entry.filled, entry.added
+            if not progress.since and field not in filled:
+                filled = (*filled, field)
+            if field in added and progress.started >= added[field] + SETTLE_TIME:
+                added = _without(added, [field])
+            return replace(
+                entry, filled=filled, added=added, passes=_without(entry.passes, [field])
+            )
 
         # Rewrite all columns, including any that another node has added since our last check.
         table = IndexedFields(table.name, self.tables().get(table.name, table.kinds))
-        for rows in null_rows:
-            writes = []
-            for row in rows:
-                with suppress(RejectedError):  # A value of the wrong type can't be indexed.
-                    values = table.values(row.data)
-                    if field in values:
-                        writes.append(RowWrite(table.name, row, values, row.version))
-            # A row with another version has been rewritten, and so needs no filling. It does roll
-            # back the rest of a batch.
-            for batch in batches(self._backend, writes):
-                if not self._backend.write(batch) and len(batch) > 1:
-                    for write in batch:
-                        self._backend.write([write])
-        self._update(table.name, note_end)
+        noted_at = self._now()
+        for last_id, rows in self._null_rows(table.name, field, progress):
+            self._rewrite(table, field, rows)
+            if self._now() >= noted_at + CHECKPOINT_INTERVAL:
+                progress = self._checkpoint(table.name, field, progress, last_id)
+                noted_at = self._now()
+        return self._update(table.name, note_end)
+
+    def _null_rows(
+        self, table: str, field: str, progress: _Pass
+    ) -> Iterator[tuple[str, Sequence[StoredRow]]]:
+        """Yield the remaining pages of a pass, each with the ID after which the next one starts."""
+        # Cassandra's index of nulls lacks the rows whose writer didn't know of the column.
+        if hasattr(type(self._backend), "scan_nulls"):
+            yield from self._backend.scan_nulls(table, field, progress.after)  # type: ignore[attr-defined]
+            return
+        query = is_null(field, progress.started, progress.since)
+        if progress.after:
+            query = replace(query, after=(None, progress.after))
+        for rows in pages(self._backend, table, query):
+            yield rows[-1].id, rows
+
+    def _rewrite(self, table: IndexedFields, field: str, rows: Sequence[StoredRow]) -> None:
+        """Fill the columns of those rows whose record has a value for the field."""
+        writes = []
+        for row in rows:
+            with suppress(RejectedError):  # A value of the wrong type can't be indexed.
+                values = table.values(row.data)
+                if field in values:
+                    writes.append(RowWrite(table.name, row, values, row.version))
+        # A row with another version has been rewritten, and so needs no filling. It does roll
+        # back the rest of a batch.
+        for batch in batches(self._backend, writes):
+            if not self._backend.write(batch) and len(batch) > 1:
+                for write in batch:
+                    self._backend.write([write])
+
+    def _checkpoint(self, table: str, field: str, progress: _Pass, last_id: str) -> _Pass:
+        """Note that a pass has reached a row, or raise if another node is making one as well.
+
+        Without this, a pass over a large table might never get from one failure to the end. Of two
+        nodes, the first to note its progress goes on, so that the table is only read once.
+        """
+        expected = progress if progress.after else None
+        advanced = replace(progress, after=last_id)
+
+        def note_progress(entry: _Entry | None) -> _Entry:
+            entry = entry or _Entry()
+            if entry.is_complete(field):
+                return entry
+            if entry.passes.get(field) != expected:
+                raise _still_indexing(table, field)
+            return replace(entry, passes=entry.passes | {field: advanced})
+
+        self._update(table, note_progress)
+        return advanced
 
     def find_lacking(
         self, table: str, field: str, lacks: Callable[[StoredRow], bool]
@@ -413,6 +500,17 @@ def batches(backend: DatabaseBackend, writes: Iterable[RowWrite]) -> Iterator[li
 def is_null(field: str, now: int, since: int = 0) -> RowQuery:
     """Return the query for the rows in which a field's column is null."""
     return RowQuery(now, (FieldCondition(field, "eq", None),), written_since=since)
+
+
+def _still_indexing(table: str, field: str) -> UnavailableError:
+    return UnavailableError(
+        f"table {table!r}: the field {field!r} is still being indexed; try again later",
+        reason="storage",
+    )
+
+
+def _without(by_field: Mapping[str, T], fields: Container[str]) -> dict[str, T]:
+    return {field: value for field, value in by_field.items() if field not in fields}
 
 
 def _row_id(table: str) -> str:

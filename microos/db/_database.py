@@ -156,10 +156,10 @@ class Database:
         self,
         schema: TableDefinition,
         where: Mapping[str, Any],
-        defaults: Mapping[str, FieldDefault] | None = None,
+        defaults: Mapping[str, FieldDefault] | None = {},
     ) -> int:
-        """Return the number of records that match the conditions."""
-        return self._search(schema).count(where, defaults or {})
+        """Return the number of records that match. `defaults` is as in `SearchRequest`."""
+        return self._search(schema).count(where, defaults)
 
     def _search(self, schema: TableDefinition) -> Search:
         return Search(self.backend, self.catalog, self.catalog.table(schema), self.now())
@@ -370,6 +370,10 @@ class Database:
     def purge(self) -> None:
         """Delete expired records from the tables in use, stopping after about a second."""
         end = self.now() + PURGE_BUDGET
+        if hasattr(type(self.backend), "settle_next"):
+            # Other nodes don't know which of our writes their searches would miss.
+            while self.backend.settle_next() and self.now() < end:  # type: ignore[attr-defined]
+                pass
         for name in self.catalog.refresh():
             while self.backend.purge(name, self.now()) and self.now() < end:
                 pass

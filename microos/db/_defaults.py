@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
-from math import isinf
+import sys
+from collections.abc import Callable, Iterable
+from math import copysign, isinf
 from typing import Any
 
 import msgspec
 
+from microos._base import limits
 from microos._base.values import UNTYPED
 from microos._base.values.shapes import RecordField, Shape
 from microos.db._messages import FieldDefault
@@ -16,13 +18,37 @@ from microos.db._messages import FieldDefault
 _COMPUTED = object()
 """Stands for a default that depends on the rest of the record."""
 
+Factory = Callable[[], Any]
+
 
 def default_of(record: Shape, field: RecordField) -> FieldDefault | None:
     """Return a field's default, or None if it has none or that is None.
 
     A default factory is called each time, as it is for each read.
     """
-    value = _evaluate(record.cls, field)
+    return _describe(field, _evaluate(record.cls, field, lambda factory: factory()))
+
+
+def declared_defaults(record: Shape, keys: Iterable[str]) -> str:
+    """Return `TableDefinition.defaults` for the fields with these JSON keys.
+
+    The result of a factory may differ each time, so it counts as depending on the record.
+    """
+    defaults: dict[str, FieldDefault | None] = {}
+    for key in keys:
+        field = record.fields[key]
+        value = _evaluate(record.cls, field, lambda _: _COMPUTED)
+        # Shorten the value to what a column holds. JSON would turn infinity into null.
+        if isinstance(value, str):
+            value = value[: limits.DB_STRING_LENGTH]
+        elif isinstance(value, float) and isinf(value):
+            value = copysign(sys.float_info.max, value)
+        if value is not None or field.shape.is_nullable:
+            defaults[key] = _describe(field, value)
+    return msgspec.json.encode(defaults).decode() if defaults else ""
+
+
+def _describe(field: RecordField, value: Any) -> FieldDefault | None:
     if value is _COMPUTED:
         return FieldDefault(None)
     if value is None:
@@ -40,46 +66,52 @@ def json_value(value: Any, name: str) -> Any:
     return msgspec.json.decode(UNTYPED.render(value, name))
 
 
-def _evaluate(cls: Any, field: RecordField) -> Any:
-    """Return the value of a field's default, `_COMPUTED`, or None if the field is required."""
+def _evaluate(cls: Any, field: RecordField, call: Callable[[Factory], Any]) -> Any:
+    """Return the value of a field's default, `_COMPUTED`, or None if the field is required.
+
+    Args:
+        call: Returns the value to use for a default factory.
+    """
     if field.info is not None:
-        return _evaluate_pydantic(field.info)
+        return _evaluate_pydantic(field.info, call)
 
     if issubclass(cls, msgspec.Struct):
         declared: Any = next(
             each for each in msgspec.structs.fields(cls) if each.name == field.name
         )
-        return _value_or_call(declared.default, declared.default_factory, msgspec.NODEFAULT)
+        return _value_or_call(declared, msgspec.NODEFAULT, call)
 
     if dataclasses.is_dataclass(cls):
         declared = cls.__dataclass_fields__[field.name]
         if type(declared.default).__name__ == "FieldInfo":
-            return _evaluate_pydantic(declared.default)
+            return _evaluate_pydantic(declared.default, call)
         if not declared.init and hasattr(cls, "__post_init__"):
             return _COMPUTED
-        return _value_or_call(declared.default, declared.default_factory, dataclasses.MISSING)
+        return _value_or_call(declared, dataclasses.MISSING, call)
 
     if hasattr(cls, "__attrs_attrs__"):
         import attrs
 
         default: Any = attrs.fields_dict(cls)[field.name].default
         if hasattr(default, "factory"):
-            return _COMPUTED if default.takes_self else default.factory()
+            return _COMPUTED if default.takes_self else call(default.factory)
         return None if default is attrs.NOTHING else default
 
     return None  # A TypedDict has no defaults.
 
 
-def _evaluate_pydantic(info: Any) -> Any:
+def _evaluate_pydantic(info: Any, call: Callable[[Factory], Any]) -> Any:
     # A renamed field takes the value that an older record has under another name.
     if len(getattr(info.validation_alias, "choices", ())) > 1:
         return _COMPUTED
     if getattr(info, "default_factory_takes_validated_data", False):
         return _COMPUTED
-    return None if info.is_required() else info.get_default(call_default_factory=True)
+    if info.default_factory is not None:
+        return call(info.default_factory)
+    return None if info.is_required() else info.get_default()
 
 
-def _value_or_call(default: Any, factory: Callable[[], Any] | Any, missing: object) -> Any:
-    if factory is not missing:
-        return factory()
-    return None if default is missing else default
+def _value_or_call(declared: Any, missing: object, call: Callable[[Factory], Any]) -> Any:
+    if declared.default_factory is not missing:
+        return call(declared.default_factory)
+    return None if declared.default is missing else declared.default

@@ -28,6 +28,11 @@ class TableDefinition(msgspec.Struct, frozen=True, array_like=True):
     name: Name
     fields: dict[Name, FieldKind] | None = None
     """The indexed fields, or None for an untyped handle, whose table must already exist."""
+    defaults: Data = ""
+    """The fields' defaults, as the JSON of a `dict[str, FieldDefault | None]`.
+
+    Every request carries them, so they are only decoded when the serving node first sees them.
+    """
 
 
 class FieldDefault(msgspec.Struct, frozen=True, array_like=True):
@@ -47,8 +52,8 @@ class SearchRequest(msgspec.Struct, frozen=True, array_like=True):
     reverse: bool = False
     after: str = ""
     limit: int = 10
-    defaults: dict[str, FieldDefault] = {}
-    """The defaults of the fields in `where` and `order_by`."""
+    defaults: dict[str, FieldDefault] | None = {}
+    """The defaults of the fields in `where` and `order_by`, or None for those in the catalog."""
 
 
 class SearchResponse(msgspec.Struct, frozen=True, array_like=True):

@@ -3,7 +3,8 @@
 A record lacks a field if it is older than the field, or if an older release of the application has
 written it since. It then reads as the reader's default, but its column is null. Filling the column
 with the default wouldn't do: older releases keep writing, and a default can differ between readers.
-So each search brings its defaults, and the backend treats a null as the default.
+So each search brings its defaults, and the backend treats a null as the default. An operator's
+search has no record type, and takes the defaults that the application has last declared.
 
 A null column can also stand for a stored None or NaN. Only the record's data tells these from a
 missing field, so we drop such rows from what the backend returns.
@@ -92,7 +93,7 @@ class Search:
         if conditions is None:
             return SearchResponse(rows=(), next="")  # The conditions can never match.
 
-        defaults = search.defaults
+        defaults = self._or_declared(search.defaults)
         after = None
         if search.after:
             cursor = _decode_cursor(search.after, order)
@@ -121,12 +122,13 @@ class Search:
         cursor = _Cursor(order, self._sort_value(last, order), last.id, self._defaults.get(order))
         return SearchResponse(page, next=urlsafe_b64encode(encode(cursor)).decode())
 
-    def count(self, where: Mapping[str, Any], defaults: Mapping[str, FieldDefault]) -> int:
+    def count(self, where: Mapping[str, Any], defaults: Mapping[str, FieldDefault] | None) -> int:
         """Return the number of records that match the conditions."""
         table = self._table
         conditions = table.conditions(where)
         if conditions is None:
             return 0
+        defaults = self._or_declared(defaults)
         query = self._plan(conditions, "", defaults)
 
         # The backend's count is exact unless a null can have two meanings, and one occurs.
@@ -139,6 +141,11 @@ class Search:
             return self._backend.count(table.name, query)
         all_pages = pages(self._backend, table.name, query)
         return sum(self._is_match(row) for rows in all_pages for row in rows)
+
+    def _or_declared(
+        self, defaults: Mapping[str, FieldDefault] | None
+    ) -> Mapping[str, FieldDefault]:
+        return self._catalog.defaults(self._table.name) if defaults is None else defaults
 
     def _plan(
         self,
@@ -157,7 +164,7 @@ class Search:
                 continue
             default = self._table.default(field, defaults[field].value)
             if default is None:
-                self._require_in_all_records(field, "its default depends on the record")
+                self._require_in_all_records(field, "its default is computed for each record")
             elif any(condition.value is None for condition in required):
                 self._must_be_none.append(field)
             elif not all(OPERATORS[each.operator](default, each.value) for each in required):

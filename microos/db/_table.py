@@ -26,7 +26,7 @@ from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._base.values.shapes import Shape, members_of
 from microos._kernel.execution.handle import Handle, any_thread, in_caller
 from microos.db._backend import NEVER, FieldKind, StoredRow
-from microos.db._defaults import default_of, json_value
+from microos.db._defaults import declared_defaults, default_of, json_value
 from microos.db._messages import (
     NAME,
     FieldDefault,
@@ -137,7 +137,9 @@ class Table(Handle, Generic[T]):
         self._keys = _json_keys(self._codec)
         """Maps field names and aliases to JSON keys, so that searches accept either."""
         fields = None if type is Any else indexable_fields(self._codec)
-        self._schema = TableDefinition(name, fields)
+        defaults = declared_defaults(members_of(self._codec.shape)[0], fields) if fields else ""
+        self._schema = TableDefinition(name, fields, defaults)
+        self._uses_declared_defaults = False
 
     # Reading.
 
@@ -435,8 +437,10 @@ class Table(Handle, Generic[T]):
         """Convert search conditions to the keys and values that JSON records use."""
         return {self._key(name): json_value(value, name) for name, value in where.items()}
 
-    def _defaults(self, names: Iterable[str]) -> dict[str, FieldDefault]:
+    def _defaults(self, names: Iterable[str]) -> dict[str, FieldDefault] | None:
         """Return the defaults of the fields that these conditions or sort orders refer to."""
+        if self._uses_declared_defaults:
+            return None
         fields = self._schema.fields or {}
         defaults = {}
         for name in map(self._key, names):
@@ -468,6 +472,12 @@ class Table(Handle, Generic[T]):
             ) from error
         expires = None if row.expires == NEVER else row.expires / 1e6
         return Record(row.id, value, row.version, row.created / 1e6, row.version / 1e6, expires)
+
+
+def with_declared_defaults(table: Table[Any]) -> Table[Any]:
+    """Make an untyped handle find the records that the application's searches do, and return it."""
+    table._uses_declared_defaults = True
+    return table
 
 
 def _check_id(id: str) -> str:

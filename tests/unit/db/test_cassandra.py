@@ -9,17 +9,18 @@ import uuid
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import pytest
+from cassandra import OperationTimedOut
 from cassandra.cluster import NoHostAvailable
 
 from microos.db import _cassandra
-from microos.db._backend import NEVER, FieldCondition, RowQuery
+from microos.db._backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
 from microos.db._cassandra import CassandraBackend
 from microos.db._database import Database
 from microos.db._messages import SearchRequest, TableDefinition
-from microos.errors import RejectedError, UnauthorizedError
+from microos.errors import RejectedError, UnauthorizedError, UnavailableError
 
 
 @pytest.fixture
@@ -37,13 +38,10 @@ def put(database: Database, schema: TableDefinition, id: str, **value: Any) -> N
     database.write(schema, id, json.dumps(value), "put", None, None)
 
 
-def test_a_read_settles_a_write_whose_coordinator_has_failed(
-    backend: CassandraBackend, database: Database
-) -> None:
-    # Copy a committed write to another key, as a proposal that the replica has merely accepted.
-    schema = TableDefinition("proposals", {})
+def leave_accepted(backend: CassandraBackend, database: Database, schema: TableDefinition) -> None:
+    """Write the row "finished", and copy that as a mere proposal for the row "accepted"."""
     put(database, schema, "finished")
-    table_id = uuid.uuid5(uuid.NAMESPACE_URL, "microos/test/proposals")
+    table_id = uuid.uuid5(uuid.NAMESPACE_URL, f"microos/test/{schema.name}")
     where = "WHERE row_key = ? AND cf_id = ?"
     select = f"SELECT most_recent_commit, most_recent_commit_version FROM system.paxos {where}"
     commit, encoding = backend._execute(select, [b"finished", table_id]).one()
@@ -51,10 +49,88 @@ def test_a_read_settles_a_write_whose_coordinator_has_failed(
     changes = "in_progress_ballot = ?, proposal_ballot = ?, proposal = ?, proposal_version = ?"
     values = [ballot, ballot, proposal, encoding, b"accepted", table_id]
     backend._execute(f"UPDATE system.paxos SET {changes} {where}", values)
+
+
+def time_out(backend: CassandraBackend, table: str, id: str) -> None:
+    """Make a write that gets no response."""
+    with patch.object(backend, "_execute", side_effect=OperationTimedOut):
+        with pytest.raises(OperationTimedOut):
+            backend.write([RowWrite(table, StoredRow(id, 1, 1, NEVER, "{}"), {}, 0)])
+
+
+def test_a_read_settles_a_write_whose_coordinator_has_failed(
+    backend: CassandraBackend, database: Database
+) -> None:
+    schema = TableDefinition("proposals", {})
+    leave_accepted(backend, database, schema)
     assert database.count(schema, {}) == 1
 
     assert database.read(schema, "accepted") is not None
     assert database.count(schema, {}) == 2
+
+
+@pytest.mark.parametrize("use", ["search", "count", "health_check"])
+def test_a_search_finds_an_uncertain_write_that_a_read_would(
+    backend: CassandraBackend, database: Database, cassandra: str, use: str
+) -> None:
+    schema = TableDefinition(f"uncertain_{use}", {})
+    leave_accepted(backend, database, schema)
+    time_out(backend, schema.name, "accepted")
+
+    if use == "search":
+        assert len(database.search(schema, SearchRequest()).rows) == 2
+    elif use == "count":
+        assert database.count(schema, {}) == 2
+    else:
+        database.catalog.invalidate()  # As after any error.
+        database.purge()
+        with closing(CassandraBackend(cassandra, 1)) as other_node:
+            assert other_node.count(schema.name, RowQuery(0)) == 2
+
+
+def test_too_many_uncertain_writes_stop_others_until_they_are_settled(
+    backend: CassandraBackend, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schema = TableDefinition("proposals_full", {})
+    put(database, schema, "a")
+    monkeypatch.setattr(_cassandra, "UNSETTLED_MAX", 2)
+    time_out(backend, schema.name, "b")
+    time_out(backend, "dropped", "c")
+
+    with pytest.raises(UnavailableError, match="nothing more was written"):
+        put(database, schema, "d")
+    database.purge()
+    put(database, schema, "d")
+
+
+def test_the_pass_over_a_table_of_format_6_resumes_on_another_node(
+    backend: CassandraBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend.prepare("resumed", {"total": "integer"})
+    insert = (
+        'INSERT INTO test.resumed ("_id", "_version", "_created", "_expires", "_data", total) '
+        f"VALUES (?, 1, 1, {NEVER}, ?, ?)"
+    )
+    backend._execute_each(insert, [[id, "{}", None] for id in "ab"])
+    backend._execute_each(insert, [[id, '{"total":1}', 1] for id in "cdef"])
+    monkeypatch.setattr(_cassandra, "FETCH_SIZE", 2)
+    monkeypatch.setattr("microos.db._catalog.CHECKPOINT_INTERVAL", 0)
+    scan_nulls = backend.scan_nulls
+
+    def fail_after_a_page(*arguments: str) -> Iterator[Any]:
+        for page in scan_nulls(*arguments):
+            yield page
+            raise OperationTimedOut
+
+    def count_on_a_new_node() -> int:
+        database = Database("shop", backend, time.time)  # type: ignore[arg-type]
+        return database.count(TableDefinition("resumed"), {"total": None})
+
+    monkeypatch.setattr(backend, "scan_nulls", fail_after_a_page)
+    for _ in range(3):
+        with pytest.raises(OperationTimedOut):
+            count_on_a_new_node()
+    assert count_on_a_new_node() == count_on_a_new_node() == 2
 
 
 def test_a_count_passes_any_number_of_tombstones(
@@ -102,7 +178,7 @@ def test_a_search_for_a_default_uses_an_index(
     monkeypatch.setattr(_cassandra, "SCAN_ROWS_MAX", 3)
     monkeypatch.setattr(_cassandra, "FETCH_SIZE", 2)
     nulls = RowQuery(0, (FieldCondition("status", "eq", None),), limit=10)
-    assert sum(map(len, backend.scan_nulls("statuses", "status"))) == 3
+    assert sum(len(rows) for _, rows in backend.scan_nulls("statuses", "status")) == 3
     assert backend.count("statuses", nulls) == 3
     put(database, new, "changed", status="paid")
 

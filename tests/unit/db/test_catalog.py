@@ -117,6 +117,79 @@ def test_a_pass_holds_up_only_the_searches_on_its_field(
     assert first.result() == database.count(NEW, {"x": 1}) == 0
 
 
+@pytest.fixture
+def checkpoint_after_each_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_catalog, "CHECKPOINT_INTERVAL", 0, raising=False)
+    monkeypatch.setattr(limits, "DB_PAGE_MAX", 1)
+
+
+@pytest.mark.usefixtures("checkpoint_after_each_row")
+def test_a_pass_that_keeps_failing_ends_and_misses_no_record(
+    backend: WatchedBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unaware = backend.node()
+    for id in "bcd":
+        put(unaware, OLD, id, "{}")
+    search = backend.search
+
+    def fail_after_a_page(table: str, query: RowQuery) -> Sequence[StoredRow]:
+        if backend.searches:
+            raise TimeoutError
+        return search(table, query)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(backend, "search", fail_after_a_page)
+        for _ in range(3):
+            backend.searches = 0
+            with pytest.raises(TimeoutError):
+                backend.node().count(NEW, {"x": 1})
+    assert backend.returned == ["b", "c", "d"]
+
+    put(unaware, OLD, "a", '{"x":1}')  # The pass is already beyond it.
+    backend.clock += 1000
+    assert backend.node().count(NEW, {"x": 1}) == 1
+
+
+@pytest.mark.usefixtures("checkpoint_after_each_row")
+def test_a_node_leaves_a_pass_to_another_that_is_ahead(
+    backend: WatchedBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend.prepare("orders", {"x": "integer"})
+    for id in "abc":
+        backend.write([RowWrite("orders", StoredRow(id, 1, 1, NEVER, "{}"), {}, 0)])
+    search = backend.search
+    latecomers = [backend.node()]
+    overtaken, may_end = threading.Event(), threading.Event()
+
+    def overtake(table: str, query: RowQuery) -> Sequence[StoredRow]:
+        if latecomers:
+            pool.submit(latecomers.pop().count, NEW, {"x": 1})
+            assert overtaken.wait(60)
+        elif query.after and threading.current_thread() is not first:
+            overtaken.set()
+            may_end.wait(60)
+        return search(table, query)
+
+    first = threading.current_thread()
+    monkeypatch.setattr(backend, "search", overtake)
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            with pytest.raises(UnavailableError, match="still being indexed"):
+                backend.node().count(NEW, {"x": 1})
+        finally:
+            may_end.set()
+    assert backend.node().count(NEW, {"x": 1}) == 0
+    assert backend.returned == ["a", "a", "b", "c"]
+
+
+def test_the_latest_declared_defaults_reach_other_nodes(backend: WatchedBackend) -> None:
+    operator = backend.node()
+    put(operator, NEW, "a", "{}")
+    for defaults, x in (('{"x":[1]}', 1), ('{"x":[2]}', 2), ('{"x":null}', None)):
+        backend.node().read(TableDefinition("orders", NEW.fields, defaults), "a")
+        assert operator.count(TableDefinition("orders"), {"x": x}, None) == 1
+
+
 @pytest.mark.parametrize("searcher", [0, 1], ids=["same node", "other node"])
 def test_a_table_from_a_dump_without_a_column_is_filled_again(
     backend: WatchedBackend, searcher: int
