@@ -34,7 +34,7 @@ from microos.db._backend import (
 )
 from microos.db._fields import IndexedFields
 from microos.db._messages import FieldDefault, TableDefinition
-from microos.errors import LimitError, RejectedError, UnavailableError
+from microos.errors import LimitError, OverloadedError, RejectedError, UnavailableError
 
 T = TypeVar("T")
 
@@ -47,8 +47,11 @@ UNFINISHED_COPY = "unfinished copy"
 SETTLE_TIME = 15_000_000
 """Microseconds after which every serving node knows of a new field: three health checks."""
 
-FILL_WAIT = 5.0
-"""Seconds that a search waits for another thread to fill its column: the default `rpc.timeout`."""
+FILL_WAIT = 4.0
+"""Seconds that a search waits for another thread to fill its column.
+
+This is less than the default `rpc.timeout`, so that the caller learns why its search has failed.
+"""
 
 CHECKPOINT_INTERVAL = 1_000_000
 """Microseconds after which a pass over a column notes in the catalog how far it has come."""
@@ -305,11 +308,14 @@ class Catalog:
         up to the first one that starts `SETTLE_TIME` after the column was added.
         """
         for field in fields:
-            if self._listed.get(table.name, _Entry()).is_complete(field):
+            entry = self._listed.get(table.name, _Entry())
+            if entry.is_complete(field):
                 continue
-            # A pass can take long, so it gets one thread, and leaves the others to other requests.
+            # A pass can take hours. If searches kept waiting for it, they would occupy all threads.
+            progress = entry.passes.get(field)
+            age = (self._now() - progress.started) / 1e6 if progress else 0.0
             lock = self._filling.setdefault((table.name, field), threading.Lock())
-            if not lock.acquire(timeout=FILL_WAIT):
+            if not lock.acquire(timeout=max(0.0, FILL_WAIT - age)):
                 raise _still_indexing(table.name, field)
             try:
                 self._fill_column(table, field)
@@ -502,10 +508,11 @@ def is_null(field: str, now: int, since: int = 0) -> RowQuery:
     return RowQuery(now, (FieldCondition(field, "eq", None),), written_since=since)
 
 
-def _still_indexing(table: str, field: str) -> UnavailableError:
-    return UnavailableError(
+def _still_indexing(table: str, field: str) -> OverloadedError:
+    # Any other `UnavailableError` would open the callers' circuit breakers for all of the tables.
+    return OverloadedError(
         f"table {table!r}: the field {field!r} is still being indexed; try again later",
-        reason="storage",
+        reason="contention",
     )
 
 

@@ -16,7 +16,7 @@ from microos.db._backend import NEVER, RowQuery, RowWrite, StoredRow
 from microos.db._database import Database
 from microos.db._messages import FieldDefault, TableDefinition
 from microos.db._sql import SQLBackend
-from microos.errors import RejectedError, UnavailableError
+from microos.errors import OverloadedError, RejectedError, UnavailableError
 
 OLD = TableDefinition("orders", {})
 NEW = TableDefinition("orders", {"x": "integer"})
@@ -180,6 +180,26 @@ def test_a_node_leaves_a_pass_to_another_that_is_ahead(
             may_end.set()
     assert backend.node().count(NEW, {"x": 1}) == 0
     assert backend.returned == ["a", "a", "b", "c"]
+
+
+@pytest.mark.usefixtures("checkpoint_after_each_row")
+def test_no_search_waits_for_a_pass_that_has_already_taken_long(
+    backend: WatchedBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database = backend.node()
+    put(database, OLD, "a", "{}")
+    search = backend.search
+
+    def search_beside(table: str, query: RowQuery) -> Sequence[StoredRow]:
+        if query.after:
+            backend.clock += _catalog.FILL_WAIT
+            error = pool.submit(database.count, NEW, {"x": 1}).exception(_catalog.FILL_WAIT / 2)
+            assert isinstance(error, OverloadedError)  # It opens no circuit breaker.
+        return search(table, query)
+
+    monkeypatch.setattr(backend, "search", search_beside)
+    with ThreadPoolExecutor(1) as pool:
+        assert database.count(NEW, {"x": 1}) == 0
 
 
 def test_the_latest_declared_defaults_reach_other_nodes(backend: WatchedBackend) -> None:
