@@ -134,7 +134,7 @@ async def _from_own_log(features: Features, request: BackupRequest) -> Backup:
         room = max(0, limits.SNAPSHOT_MAX - used)
         copied = await copy_events(log, events, groups, everything=request.all_events, room=room)
     chunks += copies.snapshot_only([events.number])
-    complete_until = 0.0 if request.stale or copied.missing else began_at
+    complete_until = 0.0 if request.stale else began_at
     return await _encode(features, epoch, mark, chunks, copied, complete_until)
 
 

@@ -86,7 +86,7 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     missing: dict[str, Annotated[int, msgspec.Meta(ge=1)]] = {}
     """For each group whose unfinished events the file lacks, at least how many."""
     complete_until: float = 0.0
-    """The Unix time up to which it has all dead letters, or 0 if unknown, as in format 6."""
+    """The Unix time as of which it is current, or 0 if it is stale or of format 6."""
     taken_at: Annotated[float, msgspec.Meta(ge=0, lt=1e11)] = 0.0
     """The Unix time at which it was taken, or 0 in format 6 and earlier."""
     gaps: tuple[ClosedChunk, ...] = ()

@@ -44,6 +44,7 @@ from microos.event._groups.commands import EventOperator
 from microos.event._groups.group import GroupLoss
 from microos.event._groups.restored import (
     Subscription,
+    expect_missing_letters,
     has_grown,
     keep_subscriptions,
     subscriptions_of,
@@ -308,7 +309,7 @@ def _adapt(
                     f"room for the consumer groups {', '.join(left_out)} (delete unused groups, "
                     "and start the consumers of these before you publish)",
                 )
-            copy.expect_missing_letters(file.header.complete_until)
+            expect_missing_letters(copy, events, file.header.complete_until, choice.lost)
         elif isinstance(copy, TimelineStateMachine):
             copy.merge(timelines)
         elif isinstance(copy, AuthStateMachine):

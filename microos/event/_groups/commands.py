@@ -20,6 +20,12 @@ REPORTED_LETTERS_MAX = 256
 BROKER_TOPICS_MAX = 1000
 """How many of a group's topics in an `EventBroker` the cluster remembers."""
 
+UNKNOWN_OFFSET = (1 << 63) - 1
+"""Stands for the offset at a group's start time, until the broker can look that up."""
+
+LOCKED_KEYS_MAX = 1024
+"""How many keys a consumer may lock at a time, for retries of dead letters."""
+
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.SERVICE_NAME_LENGTH)]
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 _Position = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -106,6 +112,16 @@ class ConsumerFitness(msgspec.Struct, frozen=True, array_like=True):
     """See `FailureStreak`."""
 
 
+class KeyLocks(msgspec.Struct, frozen=True, array_like=True):
+    """A consumer's locks on keys, and its answer to those of the group. See `key_locks.py`."""
+
+    locked: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=LOCKED_KEYS_MAX)] = ()
+    seen: _Position = 0
+    """The number of the latest lock that it respects."""
+    busy: Annotated[tuple[_Count, ...], msgspec.Meta(max_length=limits.EVENTS_RUNNING)] = ()
+    """The locked keys for which it is still running an `EventBroker`'s event."""
+
+
 class JoinGroup(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Add a consumer to a group. A new group, or an added topic, starts after `position`."""
 
@@ -172,6 +188,8 @@ class CommitOffsets(msgspec.Struct, frozen=True, array_like=True, tag=3):
     ] = ()
     fitness: ConsumerFitness | None = None
     """Set if it has changed."""
+    locks: KeyLocks | None = None
+    """Set if they have changed."""
 
 
 class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -227,6 +245,14 @@ class BrokerFailure(msgspec.Struct, frozen=True, array_like=True):
     attempts: _Count
 
 
+class LetterGap(msgspec.Struct, frozen=True, array_like=True):
+    """The copies in an `EventBroker` of some dead letters that a restore has erased."""
+
+    pattern: _Text
+    since: _Time
+    until: _Time
+
+
 class ReportFailures(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """Record the failures of a consumer whose partitions and offsets an `EventBroker` manages."""
 
@@ -237,8 +263,10 @@ class ReportFailures(msgspec.Struct, frozen=True, array_like=True, tag=9):
     dead_letters: Annotated[
         tuple[NewDeadLetter, ...], msgspec.Meta(max_length=REPORTED_LETTERS_MAX)
     ] = ()
-    has_recovered: bool = False
-    """Whether the dead letters that a restore had erased have now all been reported."""
+    unrecovered: (
+        Annotated[tuple[LetterGap, ...], msgspec.Meta(max_length=BROKER_TOPICS_MAX)] | None
+    ) = None
+    """Set once all dead letters that a restore had erased have been reported, apart from these."""
 
 
 class RemoveConsumers(msgspec.Struct, frozen=True, array_like=True, tag=10):
@@ -286,7 +314,7 @@ class BrokerTopic(msgspec.Struct, frozen=True, array_like=True):
     id: _Text
     """Differs for a later topic with the same name. It is empty if the broker has no IDs."""
     offsets: tuple[_Position, ...]
-    """The first unhandled offset, by partition."""
+    """The first unhandled offset, or `UNKNOWN_OFFSET`, by partition."""
 
     def offset(self, partition: int) -> int:
         """Return 0 for a partition that is newer than `offsets`."""

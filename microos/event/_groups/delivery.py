@@ -57,7 +57,7 @@ Threads: node only.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from math import ceil, inf
 
 from microos._base import limits
@@ -304,6 +304,11 @@ class ConsumerCore:
             interventions: Identifies the events whose backoff an operator has cut short.
         """
         return self._scheduler.take(now, interventions)
+
+    @property
+    def pending_keys(self) -> Container[int]:
+        """A live view of the keys that have events in memory, if the events are ordered."""
+        return self._buffer.queues.keys()
 
     def is_first_attempt(self, stored: StoredEvent) -> bool:
         """Return whether a running event has never failed before, here or elsewhere."""

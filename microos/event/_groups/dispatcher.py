@@ -10,6 +10,7 @@ takes the events that the core wants started, and sends each of them one of thes
     has no attempts left, or an       a dead letter is published,  `handled`, or `failed` if
       operator has given up on it       if it needs one              we must leave first
     can't be authorized yet           nothing                      `not_started`
+    waits for the lock on its key     nothing                      `not_started`
     waits for room in a topic         a look at the shares         `blocked` or `not_started`
 
 Invariants:
@@ -69,6 +70,7 @@ class DispatcherOwner(Protocol):
     is_pushing: bool
     fitness: FitnessTracker
     interventions: dict[int, Intervention]
+    may_start: Callable[[EventRecord], bool] | None
 
     @property
     def is_active(self) -> bool: ...
@@ -161,6 +163,7 @@ class Dispatcher:
         # A pushed event is authorized later, for its recipient.
         needs_access = not owner.is_pushing
         lacks_token = awaits_token(self._access) and needs_access
+        may_start = owner.may_start
 
         batch = []
         for item in items:
@@ -197,6 +200,9 @@ class Dispatcher:
                 is_for_another_group = bool(recipient) and recipient != owner.declared.group
             if is_for_another_group or (needs_access and not may_read(self._access, record.topic)):
                 self._pool.start(self._ignore, stored)
+            elif may_start is not None and not may_start(record):
+                self._core.not_started(stored, self._clock.now())
+                owner.reschedule()
             else:
                 batch.append((item, record))
 

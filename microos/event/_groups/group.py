@@ -8,7 +8,13 @@ import msgspec
 from microos.discovery._eligibility import Standing
 from microos.event._groups.assignment import ConsumerId
 from microos.event._groups.broker_state import BrokerState
-from microos.event._groups.commands import ConsumerFitness, JoinGroup, PartitionProgress
+from microos.event._groups.commands import (
+    ConsumerFitness,
+    JoinGroup,
+    KeyLocks,
+    LetterGap,
+    PartitionProgress,
+)
 from microos.event._groups.offsets import (
     SavedOffsets,
     TopicOffsets,
@@ -68,6 +74,9 @@ class _ConsumerState(msgspec.Struct, array_like=True):
     is_stopping: bool = False
     fitness: ConsumerFitness = ConsumerFitness()
     service: str = ""
+    locks: KeyLocks = KeyLocks()
+    lock_number: int = 0
+    """The group's `lock_count` when this consumer last added a key to its locks."""
 
 
 class ConsumerGroup(msgspec.Struct, array_like=True):
@@ -112,6 +121,10 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
     letters_missing_since: float | None = None
     """The Unix time from which a restore has erased dead letters that only a broker still has."""
     broker: BrokerState = BrokerState()
+    denied_letters: tuple[LetterGap, ...] = ()
+    """The erased dead letters that the broker didn't let the consumers read back."""
+    lock_count: int = 0
+    """How many times a consumer has locked further keys. See `key_locks.py`."""
 
     def event_filter(self, partitions: int = ALL_PARTITIONS) -> EventFilter:
         """Return a filter for this group's events, restricted to the `partitions` bit mask."""
@@ -191,6 +204,12 @@ class ConsumerGroup(msgspec.Struct, array_like=True):
             state = _ConsumerState(join.node, service=join.service if join.records_use else "")
             self.consumers.append((consumer_id, state))
         state.fitness = join.fitness
+
+    def set_locks(self, state: _ConsumerState, locks: KeyLocks) -> None:
+        if not set(locks.locked) <= set(state.locks.locked):
+            self.lock_count += 1
+            state.lock_number = self.lock_count
+        state.locks = locks
 
     def staying(self) -> list[ConsumerId]:
         """Return the consumers that aren't stopping."""

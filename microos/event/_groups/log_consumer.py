@@ -58,7 +58,7 @@ from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
-from microos._base.types import NodeId
+from microos._base.types import NodeId, SessionId
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos.discovery._eligibility import Standing
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
@@ -77,6 +77,7 @@ from microos.event._groups.commands import (
 from microos.event._groups.delivery import ConsumerCore
 from microos.event._groups.dispatcher import Dispatcher, shorten_error
 from microos.event._groups.fitness import FitnessTracker
+from microos.event._groups.key_locks import KeyLocker
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._groups.subscriber import (
     COMMIT_INTERVAL,
@@ -89,9 +90,16 @@ from microos.event._groups.subscriber import (
 from microos.event._log.chunk import EventFilter
 from microos.event._log.follower import next_page
 from microos.event._messages.transient import MessageSubscriber
-from microos.event._record import PARTITIONS, StoredEvent, decode_record
+from microos.event._record import (
+    PARTITIONS,
+    EventRecord,
+    StoredEvent,
+    decode_record,
+    is_redelivery,
+    key_hash,
+)
 from microos.event._store import EVICTED
-from microos.event._topic import PLATFORM_PREFIX, DurableSubscription
+from microos.event._topic import PLATFORM_PREFIX, DurableSubscription, is_broker_topic
 
 END_TIMEOUT = 1.0
 """Seconds for which a consumer that is leaving waits to learn where the log ends."""
@@ -120,6 +128,10 @@ class LogConsumer(GroupConsumer):
         """The session of the current membership, from the moment that the join has succeeded."""
         self._lost: _LostMembership | None = None
         """The latest membership whose session was lost."""
+        self._partner: GroupConsumer | None = None
+        """The same handler's consumer of a broker's events."""
+        self.locker = KeyLocker((SessionId(0), self._number), (), set)
+        """Each membership has a new one."""
 
         # For a webhook, health and traffic splits apply to each event's recipient, not to us.
         standing = partial(context.eligibility.standing, self._service)
@@ -146,6 +158,20 @@ class LogConsumer(GroupConsumer):
         self._reported_fitness = ConsumerFitness()
         """What the group was told last. A commit only includes the fitness if it differs."""
 
+    def pair_with(self, partner: GroupConsumer) -> None:
+        """Share the group's keys with the same handler's consumer of a broker's events."""
+        self._partner = partner
+        if self.declared.ordered:
+            self.may_start = self._has_key
+
+    def _has_key(self, record: EventRecord) -> bool:
+        needs_lock = record.key and is_redelivery(record) and is_broker_topic(record.topic)
+        return not needs_lock or self.locker.may_retry(key_hash(record.key, 0))
+
+    def _follow_locks(self) -> None:
+        if (group := self._group()) is not None:
+            self.locker.follow(group)
+
     # One membership, from beginning to end.
 
     async def _open_session(self) -> NodeSession:
@@ -170,6 +196,9 @@ class LogConsumer(GroupConsumer):
             unregister = session.on_lost(scope.cancel)
             try:
                 await self._join(session)
+                running = set[int] if self._partner is None else self._partner.running_keys
+                self.locker = KeyLocker((session.id, self._number), core.pending_keys, running)
+                self._follow_locks()
                 self.session = session
                 self._set_rejection("")
                 self.has_joined.set()
@@ -184,6 +213,10 @@ class LogConsumer(GroupConsumer):
                     await self._dispatch_loop(core, session, dispatcher)
                     nursery.cancel_scope.cancel()
 
+                # Once we have left, no retry waits for our partner's handlers any more.
+                self.session = None
+                if self._partner is not None:
+                    await self._partner.step_aside()
                 leave = LeaveGroup(declared.group, self._number, await self._end_if_known())
                 await self._submit(session, leave)
             finally:
@@ -404,6 +437,7 @@ class LogConsumer(GroupConsumer):
 
                 failures = self._context.state_machine.failures.get(name)
                 self.interventions = {} if failures is None else failures.interventions
+                self._follow_locks()
                 await self._follow_assignment(core, session)
 
             was_just_ejected = self.fitness.update(self._clock.now(), self.is_passed_over)
@@ -497,6 +531,7 @@ class LogConsumer(GroupConsumer):
             while not (
                 core.has_progress
                 or self._failures
+                or self.locker.has_news
                 or self.fitness.current() != self._reported_fitness
             ):
                 await self.progressed.park()
@@ -520,6 +555,7 @@ class LogConsumer(GroupConsumer):
                 failures=tuple(each for part in self._failures.values() for each in part.values()),
                 dead_letters=tuple(self._dead_letters),
                 fitness=None if fitness == self._reported_fitness else fitness,
+                locks=self.locker.prepare_commit(),
             )
             self._reported_fitness = fitness
             self._failures.clear()
@@ -553,6 +589,7 @@ class LogConsumer(GroupConsumer):
             self._urgent_commit.unpark_all()
 
     def record_failure(self, stored: StoredEvent, error: str, *, is_final: bool = False) -> None:
+        self.locker.give_up(stored.key)
         partition = stored.key % PARTITIONS
         topic = decode_record(stored.record).topic
         text = shorten_error(error)

@@ -8,7 +8,8 @@ subscriptions outlast a restore, without their offsets and failures.
 They begin where they would have if they had been made just after the backup.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from itertools import islice
 
 import msgspec
 
@@ -18,6 +19,12 @@ from microos.event._groups.group import ConsumerGroup, HoldState
 from microos.event._groups.offsets import uncovered
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._log.state_machine import EventStateMachine
+
+CLOCK_MARGIN = 600.0
+"""Seconds by which we look further back for dead letters, in case the nodes' clocks differ."""
+
+COPY_DELAY = 1.0
+"""Seconds by which a broker's copy of a dead letter may be later than the one in the log."""
 
 
 class Subscription(msgspec.Struct, frozen=True):
@@ -113,3 +120,34 @@ def keep_subscriptions(
                 release = msgspec.structs.replace(join, patterns=patterns, position=position)
                 group.expect_topics(release, restored.running_time)
     return left_out
+
+
+def expect_missing_letters(
+    restored: GroupStateMachine,
+    events: EventStateMachine,
+    complete_until: float,
+    lost: Collection[str],
+) -> None:
+    """Have a backup's groups read from their broker the dead letters that the backup lacks.
+
+    The broker also has those that were resolved before the backup. The consumers only recognize
+    them while they are in the log, so we must not send them back any further than necessary.
+
+    Args:
+        restored, events: Copies of the backup's state machines.
+        complete_until: The Unix time as of which the backup is current, or 0 if it doesn't say.
+        lost: The groups that need events which the backup lacks.
+    """
+    # A dead letter reaches the log before the broker, so none is missing before its newest event.
+    since = (complete_until or events.newest_time) - CLOCK_MARGIN
+    if events.expired:
+        since = max(since, events.retained_since or events.newest_time + COPY_DELAY)
+    restored.expect_missing_letters(max(0.0, since))
+
+    # An incomplete backup may list a dead letter as unresolved without having it.
+    for name in sorted(restored.groups.keys() & lost):
+        group = restored.groups[name]
+        for oldest, _ in islice(restored.failures[name].unresolved(0), 1):
+            times = (each.earliest for each in events.closed if each.first <= oldest <= each.last)
+            needed_since = max(0.0, next(times, 0) / 1e6 - CLOCK_MARGIN)
+            group.letters_missing_since = min(needed_since, group.letters_missing_since or 0.0)

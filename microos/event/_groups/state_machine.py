@@ -211,8 +211,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
                 return GroupCommandApplied()
             case ReportFailures():
                 self.failures[command.group].report(command)
-                if command.has_recovered:
+                if command.unrecovered is not None:
                     self.groups[command.group].letters_missing_since = None
+                    self.groups[command.group].denied_letters = command.unrecovered
                 events.append(GroupChanged(command.group))
                 return GroupCommandApplied()
             case UpdateBrokerState():
@@ -527,6 +528,9 @@ class GroupStateMachine(TypedStateMachine[Command, GroupCommandApplied, _GroupSn
         state.last_commit = body.number
         if body.fitness is not None:
             state.fitness = body.fitness
+        if body.locks is not None:
+            group.set_locks(state, body.locks)
+            events.append(GroupChanged(body.group))
         # This compares the old progress with the new, so it must precede the update below.
         self._record_failures(consumer, body, group)
 

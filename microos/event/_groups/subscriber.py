@@ -88,7 +88,7 @@ from microos.event._groups.fitness import FitnessTracker
 from microos.event._groups.group import ConsumerGroup
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._messages.transient import MessageSubscriber
-from microos.event._record import EventRecord, StoredEvent
+from microos.event._record import EventRecord, StoredEvent, key_hash
 from microos.event._store import EventStore
 from microos.event._topic import DurableSubscription, require_read
 
@@ -191,6 +191,8 @@ class GroupConsumer(ABC):
         """The dispatcher of the current or latest membership."""
         self.interventions: dict[int, Intervention] = {}
         """Operators' requests to retry or give up on events, by position."""
+        self.may_start: Callable[[EventRecord], bool] | None = None
+        """With a broker, this returns whether an event's key is free. See `key_locks.py`."""
 
         # Each subclass has a dispatch loop, which sleeps until the next redelivery is due. There
         # are two ways to wake it. `notify` makes it reload the group's state, which is too
@@ -329,6 +331,20 @@ class GroupConsumer(ABC):
         self._dispatcher = Dispatcher(self._kernel, self, core, session, nursery, store, publish)
         nursery.start_soon(self._dispatcher.attempts.run)
         return self._dispatcher
+
+    def running_keys(self) -> set[int]:
+        """Return the `key_hash` of each event with a key that this membership is running."""
+        if self.core is None or self._dispatcher is None:
+            return set()
+        keys = (attempt.record.key for attempt in self._dispatcher.attempts.unsettled)
+        return {key_hash(key, 0) for key in keys if key}
+
+    async def step_aside(self) -> None:
+        """End the current membership, and wait until it runs no event with a key."""
+        self._transition("leave")
+        self.notify()
+        while self.running_keys():
+            await self.progressed.park()
 
     def _may_isolate(self) -> bool:
         """Return whether no consumer on this node is running a suspected poison event."""

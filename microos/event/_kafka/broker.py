@@ -78,12 +78,11 @@ class KafkaBroker:
         self, event_filter: EventFilter, hint: Any, *, at_end: bool
     ) -> reader.KafkaSubscription:
         cluster = self._cluster
-        ends = {}
-        if at_end:
-            partitions = await cluster.run(cluster.partitions, event_filter.patterns)
-            ends = await cluster.run(cluster.offsets, partitions, None)
-        topic_ids = await cluster.run(cluster.topic_ids, [topic for topic, _ in ends])
-        subscription = reader.KafkaSubscription(cluster, event_filter, hint, ends, topic_ids)
+        partitions = await cluster.run(cluster.partitions, event_filter.patterns) if at_end else []
+        status = await cluster.run(cluster.look_up, [topic for topic, _ in partitions])
+        start = self._kernel.runtime.clock.wall() if at_end else 0.0
+        ends = await cluster.run(cluster.end_offsets, set(partitions) - status.leaderless)
+        subscription = reader.KafkaSubscription(cluster, event_filter, hint, ends, status, start)
         self._subscriptions.add(subscription)
         return subscription
 
@@ -102,19 +101,21 @@ class KafkaBroker:
         cluster = self._cluster
         patterns = [each for each in group.patterns if is_broker_topic(each)]
         found = group_offsets.read_topics(cluster, patterns, group.broker)
-        committed = cluster.committed(name, found.partitions)
-        commits = group_offsets.applicable(committed, found.ids, cluster.id)
-        oldest_offsets = cluster.oldest_offsets(found.partitions)
-        end_offsets = cluster.end_offsets(found.partitions, stable=True)
-        uncommitted = [each for each in found.partitions if each not in commits]
+        status = found.status
+        partitions = [each for each in found.partitions if each not in status.leaderless]
+        committed = cluster.committed(name, partitions)
+        commits = group_offsets.applicable(committed, status.ids, cluster.id)
+        oldest_offsets = cluster.oldest_offsets(partitions)
+        end_offsets = cluster.end_offsets(partitions, stable=True)
+        uncommitted = [each for each in partitions if each not in commits]
         initial_offsets = group_offsets.initial_offsets(
-            cluster, uncommitted, found.ids, group.broker, group.since
+            cluster, uncommitted, status, group.broker, group.since
         )
 
         lag = 0
         expired = 0
         backlogs = {}  # For each partition that lags, the offsets that hold its unhandled events.
-        for partition in found.partitions:
+        for partition in partitions:
             oldest = oldest_offsets[partition]
             end = end_offsets[partition]
             commit = commits.get(partition)
@@ -128,13 +129,10 @@ class KafkaBroker:
                 lag += unhandled_count
                 backlogs[partition] = range(max(oldest, offset), end)
 
-        oldest_time = self._oldest_time(backlogs) if with_age else 0.0
-        rejection = ""
-        if found.denied:
-            rejection = (
-                f"event.backend: Kafka now denies access to {found.denied[0]!r}; check Kafka's "
-                "ACLs, or change the group's patterns to leave the topic out"
-            )
+        # This node's account may not be meant to read, so the consumers report such denials.
+        readable = {each: backlogs[each] for each in backlogs if each[0] not in status.denied}
+        oldest_time = self._oldest_time(readable) if with_age else 0.0
+        rejection = group_offsets.describe_unreadable(status.hidden, status.leaderless)
         return GroupLag(lag, oldest_time, expired, tuple(found.lost), rejection)
 
     def _oldest_time(self, backlogs: dict[Partition, range]) -> float:

@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import cached_property
 from itertools import cycle, islice
 from time import monotonic, sleep
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import trio
@@ -26,7 +26,12 @@ from confluent_kafka import (
     TopicCollection,
     TopicPartition,
 )
-from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec  # type: ignore[attr-defined]
+from confluent_kafka.admin import (  # type: ignore[attr-defined]
+    AclOperation,
+    AdminClient,
+    ClusterMetadata,
+    OffsetSpec,
+)
 from confluent_kafka.cimpl import NewTopic
 
 from microos._base import limits
@@ -128,6 +133,19 @@ _REJECTIONS = (
     KafkaError.POLICY_VIOLATION,
 )
 """The errors that a retry can't cure. Anything else, known or not, counts as an outage."""
+
+
+class TopicStatus(NamedTuple):
+    """What Kafka says about some topics."""
+
+    ids: dict[str, str]
+    """The IDs of those that we can see, or empty strings if Kafka has no IDs."""
+    hidden: list[str]
+    """Those that its ACLs hide, which may or may not exist."""
+    denied: list[str]
+    """Those that we can see, but may not read. Committing their offsets is denied too."""
+    leaderless: set[Partition]
+    """The partitions without a leader. Any request for offsets that includes one fails."""
 
 
 class KafkaCluster:
@@ -383,37 +401,42 @@ class KafkaCluster:
                 numbers[topic] = metadata.partitions
         return sorted((topic, number) for topic in numbers for number in numbers[topic])
 
-    def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
-        """Return the IDs of the topics that we can see, or empty strings if Kafka has no IDs."""
-        ids, _ = self.look_up(topics)
-        return ids
-
-    def look_up(self, topics: Iterable[str]) -> tuple[dict[str, str], list[str]]:
-        """Return `topic_ids`, and the topics that Kafka's ACLs hide, which may or may not exist."""
+    def look_up(self, topics: Iterable[str]) -> TopicStatus:
+        """Find out which of some topics exist, and what keeps us from reading them."""
+        status = TopicStatus({}, [], [], set())
         names = {self.url.prefix + topic: topic for topic in topics}
         if not names:
-            return {}, []
+            return status
         metadata = self._admin.list_topics(next(iter(names)), TIMEOUT)
         self.id = metadata.cluster_id or self.id
         if not self._has_seen_controller:
             # librdkafka sends this request to the controller, and not every server names one.
             if metadata.controller_id not in metadata.brokers:
-                return dict.fromkeys(names.values(), ""), []
+                return status._replace(ids=dict.fromkeys(names.values(), ""))
             self._has_seen_controller = True
 
-        ids = {}
-        denied = []
-        futures = self._admin.describe_topics(TopicCollection([*names]), request_timeout=TIMEOUT)
+        futures = self._admin.describe_topics(
+            TopicCollection([*names]), include_authorized_operations=True, request_timeout=TIMEOUT
+        )
         for name, future in futures.items():
+            topic = names[name]
             try:
-                topic_id = str(future.result().topic_id)
-                ids[names[name]] = "" if topic_id == _NO_TOPIC_ID else topic_id
+                found = future.result()
             except KafkaException as error:
                 if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-                    denied.append(names[name])
+                    status.hidden.append(topic)
                 elif error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise
-        return ids, denied
+                continue
+            topic_id = str(found.topic_id)
+            status.ids[topic] = "" if topic_id == _NO_TOPIC_ID else topic_id
+            # A server that doesn't implement KIP-430 lists no operations at all.
+            if found.authorized_operations and AclOperation.READ not in found.authorized_operations:
+                status.denied.append(topic)
+            status.leaderless.update(
+                (topic, each.id) for each in found.partitions if each.leader is None
+            )
+        return status
 
     def topic_partition(
         self, partition: Partition, offset: int = OFFSET_INVALID, metadata: str = ""

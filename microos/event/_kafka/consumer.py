@@ -16,7 +16,8 @@ handlers are cancelled and the consumer rejoins.
 The handler also has a `LogConsumer`, its *log consumer*. That one registers the group
 with the cluster, and delivers whatever is in the cluster's own log: platform events, dead letters,
 and events from before the move to Kafka. Failing events are reported to the same state machine, so
-that operators list, retry and skip them in the usual way.
+that operators list, retry and skip them in the usual way. A retried dead letter comes through the
+log, and `key_locks.py` keeps it from overlapping with Kafka's events of its key.
 
 Kafka divides partitions evenly among a group's members, so a consumer stays out of Kafka's group
 for as long as the cluster passes over its log consumer.
@@ -79,7 +80,7 @@ from microos.event._kafka.progress import (
 )
 from microos.event._kafka.reader import DISCOVERY_INTERVAL
 from microos.event._kafka.records import base_position
-from microos.event._record import StoredEvent, decode_record
+from microos.event._record import EventRecord, StoredEvent, decode_record, key_hash
 from microos.event._topic import is_broker_topic
 from microos.event._writer import EventWriter
 
@@ -111,6 +112,8 @@ class KafkaConsumer(GroupConsumer):
         self._log_session: NodeSession | None = None
         """The log consumer's session in the current membership. A restore ends it."""
         self.fitness = log_consumer.fitness
+        log_consumer.pair_with(self)
+        self.may_start = self._is_unlocked
         self._patterns = [each for each in self.declared.patterns if is_broker_topic(each)]
         self.keeper = GroupKeeper(self._context, cluster, self.declared.group, self._patterns)
         self._errors: dict[int, FailedAttempt] = {}
@@ -131,6 +134,12 @@ class KafkaConsumer(GroupConsumer):
 
     def on_dispatched(self, core: ConsumerCore) -> None:
         self.progressed.unpark_all()
+        if self._log_consumer.locker.blocked:  # A retry may be waiting for one of our handlers.
+            self._log_consumer.progressed.unpark_all()
+
+    def _is_unlocked(self, record: EventRecord) -> bool:
+        blocked = self._log_consumer.locker.blocked
+        return not (blocked and record.key and key_hash(record.key, 0) in blocked)
 
     def node_cores(self) -> list[KafkaConsumerCore]:
         """Return the cores of all of this node's Kafka consumers, which share its memory."""
@@ -144,8 +153,10 @@ class KafkaConsumer(GroupConsumer):
             self.has_joined.set()  # The log consumer has joined, or is standing by.
             await self._clock.sleep(RETRY_DELAY)
         try:
-            for topic in self._patterns:
-                if "*" not in topic:
+            named = [each for each in self._patterns if "*" not in each]
+            hidden = (await self.cluster.run(self.cluster.look_up, named)).hidden
+            for topic in named:
+                if topic not in hidden:
                     await self.cluster.run(self.cluster.create, topic)
             await self.keeper.refresh()
         except RejectedError as error:
@@ -194,6 +205,7 @@ class KafkaConsumer(GroupConsumer):
             session.end("revoked")  # After an error or a cancellation, the lease is still running.
             self._transition("end")
             self.core = None
+            self.on_dispatched(core)  # Some may be waiting for the handlers that were cancelled.
             unregister()
             has_stopped.set()  # Only now may the polling thread give up the partitions.
 
@@ -249,17 +261,24 @@ class KafkaConsumer(GroupConsumer):
 
     async def _watch_group(self, membership: _Membership, session: NodeSession) -> None:
         """Follow the group's topics and its owner. Kafka's patterns can't exclude dead letters."""
-        has_wildcards = any("*" in pattern for pattern in self._patterns)
-        membership.topics = [] if has_wildcards else sorted(self._patterns)
+        named = [each for each in self._patterns if "*" not in each]
+        denial = ""
         while True:
             try:
+                set_aside = membership.set_aside  # A later assignment is newer than `found`.
                 found = await self.keeper.refresh_topics()
-                if has_wildcards:
-                    membership.topics = sorted({topic for topic, _ in found.partitions})
+                status = found.status
+                # Kafka rejects the commits for a topic that we may not read, which would end each
+                # membership at its start.
+                topics = {*named, *(topic for topic, _ in found.partitions)}
+                membership.topics = sorted(topics.difference(status.hidden, status.denied))
+
                 # librdkafka goes on at the old offsets in a recreated topic, so we rejoin.
                 for topic, old_id in membership.topic_ids.items():
-                    if topic in found.ids and not is_same(old_id, found.ids[topic]):
+                    if topic in status.ids and not is_same(old_id, status.ids[topic]):
                         self._transition("leave")
+                if set_aside.intersection(found.partitions) - status.leaderless:
+                    self._transition("leave")
 
                 is_due = self._clock.now() >= membership.refresh_at
                 if is_due:
@@ -267,8 +286,9 @@ class KafkaConsumer(GroupConsumer):
                     await self.keeper.refresh(is_consuming=True)
                 # An assignment ends a rejection. But there may be nothing to assign, or the
                 # rejected consumer may have been another one, which has gone since.
-                if is_due or not found.partitions:
-                    await self.keeper.report_rejection("")
+                if is_due or not membership.topics or denial != self.keeper.denial:
+                    denial = self.keeper.denial
+                    await self.keeper.report_rejection()
             except ConflictError:
                 session.end("revoked")  # Another cluster has joined at the same moment as we did.
             except RejectedError as error:
@@ -384,6 +404,8 @@ class _Membership:
         """The topics that the polling thread should subscribe to."""
         self.topic_ids: dict[str, str] = {}
         """The IDs that the assigned topics had when they were assigned."""
+        self.set_aside: set[Partition] = set()
+        """The assigned partitions that we don't read, because they had no leader."""
         self.refresh_at = inf
         """When to check the group's owner and to copy its offsets, once we have partitions."""
         self._partitions: list[Partition] = []
@@ -412,11 +434,15 @@ class _Membership:
         return msgspec.structs.replace(ours, kafka_id=self._consumer.cluster.id)
 
     async def assign(
-        self, assigned: dict[Partition, PartitionAssignment], topic_ids: dict[str, str]
+        self,
+        assigned: dict[Partition, PartitionAssignment],
+        topic_ids: dict[str, str],
+        set_aside: set[Partition],
     ) -> None:
         """Take over partitions."""
-        await self._consumer.keeper.report_rejection("")
+        await self._consumer.keeper.report_rejection()
         self.topic_ids = topic_ids
+        self.set_aside = set_aside
         self.refresh_at = (
             self._clock.now() + DISCOVERY_INTERVAL
         )  # All owners have committed by then.

@@ -9,6 +9,10 @@ So a restore sets `ConsumerGroup.letters_missing_since`, and the group's next co
 copies from that time on. They clear the field last, so an interrupted recovery is repeated. A dead
 letter's ID names its event and its group, which keeps it from being added twice.
 
+That only works while the dead letter is in the log. Once it has been resolved and has expired, its
+copy looks like one that is missing. So of a topic that Kafka denies, the group remembers the gap
+that is left (`denied_letters`), and a later consumer reads nothing else.
+
 Kafka doesn't know what an operator has done since the backup, so those that were retried or skipped
 come back as well, like everything else that the restore has undone.
 """
@@ -21,7 +25,14 @@ from contextlib import closing
 from microos._base import limits
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos.errors import RejectedError
-from microos.event._groups.commands import REPORTED_LETTERS_MAX, NewDeadLetter, ReportFailures
+from microos.event._groups.commands import (
+    BROKER_TOPICS_MAX,
+    REPORTED_LETTERS_MAX,
+    LetterGap,
+    NewDeadLetter,
+    ReportFailures,
+)
+from microos.event._groups.restored import CLOCK_MARGIN
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.event._groups.subscriber import TIMEOUT, ConsumerContext
 from microos.event._kafka.cluster import KafkaCluster, Partition
@@ -32,9 +43,6 @@ from microos.event._log.follower import next_page
 from microos.event._record import BROKER_POSITIONS, FAILED_GROUP, EventRecord, decode_record
 from microos.event._topic import DEAD_LETTER_SUFFIX, is_broker_topic
 from microos.event._writer import EventWriter
-
-CLOCK_MARGIN = 600.0
-"""Seconds by which we look further back, for clocks that differ and for reports under way."""
 
 
 async def recover_dead_letters(
@@ -56,49 +64,68 @@ async def recover_dead_letters(
     """
     groups = context.state_machine
     group = groups.groups.get(name)
-    if group is None or group.letters_missing_since is None:
+    if group is None or (group.letters_missing_since is None and not group.denied_letters):
         return
-    since = max(0.0, group.letters_missing_since - CLOCK_MARGIN)
-    # A dead letter stays even if a release has since removed its topic from the group.
-    sources = [*group.patterns, *(each for entry in group.saved for each in entry.patterns)]
-    patterns = tuple(each + DEAD_LETTER_SUFFIX for each in sources if is_broker_topic(each))
 
-    async def report(letters: Sequence[NewDeadLetter], *, is_last: bool) -> None:
-        command = ReportFailures(name, (), (), tuple(letters), has_recovered=is_last)
+    gaps = [*group.denied_letters]
+    if (since := group.letters_missing_since) is not None:
+        # A dead letter stays even if a release has since removed its topic from the group.
+        sources = [*group.patterns, *(each for entry in group.saved for each in entry.patterns)]
+        patterns = [each + DEAD_LETTER_SUFFIX for each in sources if is_broker_topic(each)]
+        # A wildcard would pass over the topics that ACLs hide, so we ask for those by name.
+        known = [each + DEAD_LETTER_SUFFIX for each in group.broker.topics]
+        patterns += (await cluster.run(cluster.look_up, known)).hidden
+        now = context.kernel.runtime.clock.wall()
+        gaps += [LetterGap(pattern, since, now) for pattern in dict.fromkeys(patterns)]
+
+    async def report(
+        letters: Sequence[NewDeadLetter], unrecovered: tuple[LetterGap, ...] | None = None
+    ) -> None:
+        command = ReportFailures(name, (), (), tuple(letters), unrecovered)
         log = context.kernel.log
         await log.execute(GroupStateMachine, command, timeout=TIMEOUT, session=session)
 
     # Kafka's ACLs may deny us a topic permanently, which must not hold up the rest. So we ask about
     # one pattern at a time, and read one topic at a time.
-    denied: list[str] = []
+    denied: list[LetterGap] = []
 
-    def skip(topic: str, error: RejectedError) -> None:
-        denied.append(topic)
-        warn(f"cannot recover the dead letters in {topic!r} until a consumer restarts: {error}")
+    def skip(gap: LetterGap, error: RejectedError) -> None:
+        denied.append(gap)
+        what = f"the dead letters in {gap.pattern!r}"
+        warn(f"cannot recover {what} until a consumer restarts: {error}")
 
     # A dead letter reaches our log before Kafka, so we look at them in the opposite order.
-    unread: dict[str, dict[Partition, range]] = {}
-    for pattern in dict.fromkeys(patterns):
+    unread: dict[LetterGap, dict[Partition, range]] = {}
+    for gap in gaps:
+        # The first attempt reads to the end, so that it doesn't depend on our clock.
+        until = gap.until if gap in group.denied_letters else None
         try:
-            ranges = await cluster.run(_ranges, cluster, pattern, since)
+            ranges = await cluster.run(_ranges, cluster, gap.pattern, gap.since, until)
         except RejectedError as error:
-            skip(pattern, error)
+            skip(gap, error)
             continue
         for partition, offsets in ranges.items():
             if offsets:
-                unread.setdefault(partition[0], {})[partition] = offsets
-    in_log = EventFilter(patterns, since=since - CLOCK_MARGIN, metadata={FAILED_GROUP: name})
-    positions = await _positions_by_id(context, in_log) if unread else {}
+                topic_gap = LetterGap(partition[0], gap.since, gap.until)
+                unread.setdefault(topic_gap, {})[partition] = offsets
+    positions = {}
+    if unread:
+        in_log = EventFilter(
+            ("**" + DEAD_LETTER_SUFFIX,),
+            since=min(gap.since for gap in unread) - CLOCK_MARGIN,
+            metadata={FAILED_GROUP: name},
+        )
+        positions = await _positions_by_id(context, in_log)
 
     while unread:
-        topic, ranges = unread.popitem()
+        gap, ranges = unread.popitem()
         try:
             copies = await cluster.run(_take, cluster, ranges, name)
         except RejectedError as error:
-            skip(topic, error)
+            skip(gap, error)
             continue
         if ranges:
-            unread[topic] = ranges
+            unread[gap] = ranges
 
         if missing := [each for each in copies if each.id not in positions]:
             appended = await writer.append(missing[0].topic, missing, TIMEOUT)
@@ -116,9 +143,8 @@ async def recover_dead_letters(
             if each.id in added or (failures and positions[each.id] > failures.evicted_until)
         ]
         if letters:
-            await report(letters, is_last=False)
-    if not denied:  # Otherwise the next consumer to start looks again.
-        await report((), is_last=True)
+            await report(letters)
+    await report((), unrecovered=tuple(dict.fromkeys(denied))[:BROKER_TOPICS_MAX])
 
 
 async def _positions_by_id(context: ConsumerContext, event_filter: EventFilter) -> dict[str, int]:
@@ -145,10 +171,12 @@ def _original(letter: EventRecord) -> int:
 # These block.
 
 
-def _ranges(cluster: KafkaCluster, pattern: str, since: float) -> dict[Partition, range]:
+def _ranges(
+    cluster: KafkaCluster, pattern: str, since: float, until: float | None
+) -> dict[Partition, range]:
     partitions = cluster.partitions([pattern])
     starts = cluster.offsets(partitions, since)
-    ends = cluster.end_offsets(partitions, stable=True)
+    ends = cluster.offsets(partitions, until, stable=True)
     return {each: range(starts[each], ends[each]) for each in partitions}
 
 

@@ -26,6 +26,7 @@ from microos.event._kafka.cluster import KafkaCluster, Partition, TopicPartition
 from microos.event._kafka.group_offsets import (
     GroupTopics,
     applicable,
+    describe_unreadable,
     initial_offsets,
     other_owner,
     read_topics,
@@ -56,6 +57,8 @@ class GroupKeeper:
         self._cluster = cluster
         self._name = name
         self._patterns = tuple(sorted(patterns))
+        self.denial = ""
+        """Which of its topics this consumer may not read, as of the last look."""
 
     def group(self) -> ConsumerGroup:
         group = self._state_machine.groups.get(self._name)
@@ -95,11 +98,13 @@ class GroupKeeper:
                 "another prefix in the URL",
                 reason="exists",
             )
-        await self._save(found, applicable(commits, found.ids, self._cluster.id))
+        await self._save(found, applicable(commits, found.status.ids, self._cluster.id))
 
     async def _read_topics(self) -> GroupTopics:
         state = self.group().broker
-        return await self._cluster.run(read_topics, self._cluster, self._patterns, state)
+        found = await self._cluster.run(read_topics, self._cluster, self._patterns, state)
+        self.denial = describe_unreadable([*found.status.hidden, *found.status.denied])
+        return found
 
     async def _save(self, found: GroupTopics, commits: dict[Partition, TopicPartition]) -> None:
         group = self.group()
@@ -108,19 +113,31 @@ class GroupKeeper:
 
         # A pattern begins with the topics that exist now. From then on, we can tell a topic that
         # is newer than the group, and read all of it, whatever timestamps its producers choose.
+        # So a pattern that names a hidden topic only begins once we can see that.
+        status = found.status
+        patterns = tuple(
+            [each for each in self._patterns if each in state.patterns or each not in status.hidden]
+        )
         older = []
-        if state.patterns != self._patterns:
+        if state.patterns != patterns:
             older = [p for p in found.partitions if not matches_any(state.patterns, p[0])]
-            subject = [p for p in older if p not in offsets], found.ids, state, group.since
+
+        # Whether a topic that appears is newer than the group depends on its first records.
+        appeared = {t for t, _ in found.partitions if t not in state.topics and state.is_new(t)}
+        undecided = appeared.intersection(status.denied) if group.since else set()
+        partitions = [each for each in found.partitions if each[0] not in undecided]
+        unknown = [*older, *(each for each in partitions if each[0] in appeared)]
+        if unknown := [each for each in unknown if each not in offsets]:
+            subject = unknown, status, state, group.since
             offsets |= await self._cluster.run(initial_offsets, self._cluster, *subject)
 
         current = {}
-        for topic, count in Counter(topic for topic, _ in found.partitions).items():
+        for topic, count in Counter(topic for topic, _ in partitions).items():
             saved = None if topic in found.lost else state.topics.get(topic)
             latest = [
                 offsets.get((topic, n), saved.offset(n) if saved else 0) for n in range(count)
             ]
-            current[topic] = BrokerTopic(found.ids[topic], tuple(latest))
+            current[topic] = BrokerTopic(status.ids[topic], tuple(latest))
         starts = {topic: current[topic] for topic, _ in older}
 
         changes = {topic: current.get(topic) for topic in found.lost}
@@ -129,9 +146,9 @@ class GroupKeeper:
             if state.is_new(topic) if saved is None else now != saved:
                 changes[topic] = now
 
-        if changes or state.patterns != self._patterns:
+        if changes or state.patterns != patterns:
             await self._update(
-                patterns=self._patterns,
+                patterns=patterns,
                 starts=dict([*starts.items()][:BROKER_TOPICS_MAX]),
                 topics=dict([*changes.items()][:BROKER_TOPICS_MAX]),
                 lost_topics=tuple(found.lost),
@@ -140,9 +157,9 @@ class GroupKeeper:
     async def report_truncated(self, topic: str) -> None:
         await self._update(lost_topics=(topic,))
 
-    async def report_rejection(self, rejection: str) -> None:
-        """Have `doctor` say why the consumer can't read, or stop that if `rejection` is empty."""
-        rejection = shorten_error(rejection)
+    async def report_rejection(self, rejection: str = "") -> None:
+        """Have `doctor` say why the consumer can't read, or else which topics it is denied."""
+        rejection = shorten_error(rejection or self.denial)
         with suppress(MicroosError):  # Both cases recur, so we get another chance.
             if rejection != self.group().broker.rejection:
                 await self._update(rejection=rejection)

@@ -21,43 +21,59 @@ The functions that take a `KafkaCluster` block.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from time import sleep
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from time import monotonic, sleep
 from typing import NamedTuple
 
 import msgspec
 
 from microos.event._groups.broker_state import BrokerState
-from microos.event._kafka.cluster import KafkaCluster, Partition, TopicPartition
+from microos.event._groups.commands import UNKNOWN_OFFSET
+from microos.event._kafka.cluster import (
+    TIMEOUT,
+    KafkaCluster,
+    KafkaError,
+    KafkaException,
+    Partition,
+    TopicPartition,
+    TopicStatus,
+    poll,
+)
 from microos.event._kafka.progress import CommitOrigin, from_commit, origin_of, to_commit
+from microos.event._kafka.records import has_time_of_arrival
 from microos.event._topic import matches_any
 
 PROPAGATION_DELAY = 0.5
 """Seconds after which we expect every broker to know of a new topic."""
+
+CLOCK_TOLERANCE = 60.0
+"""Seconds by which a publisher's clock may lag without making a new topic look like an old one."""
 
 
 class GroupTopics(NamedTuple):
     """The topics that Kafka has for a group."""
 
     partitions: list[Partition]
-    ids: dict[str, str]
+    status: TopicStatus
+    """We keep what we know of the topics that are hidden, because access may return."""
     lost: list[str]
     """The topics that the cluster remembers, but that have been deleted or replaced."""
-    denied: list[str]
-    """Those that Kafka's ACLs hide. We keep what we know of them, because access may return."""
 
 
 def read_topics(cluster: KafkaCluster, patterns: Sequence[str], state: BrokerState) -> GroupTopics:
-    listed = cluster.partitions(patterns)
+    # Listing a hidden topic by name is an error, which must not hold up the others.
+    named = [each for each in patterns if "*" not in each]
+    hidden = cluster.look_up(named).hidden
+    listed = cluster.partitions([each for each in patterns if each not in hidden])
+
     remembered = [topic for topic in state.topics if matches_any(patterns, topic)]
     names = dict.fromkeys(topic for topic, _ in listed)
-    ids, denied = cluster.look_up([*remembered, *names])
-    if missing := [topic for topic in remembered if topic not in ids and topic not in denied]:
+    status = cluster.look_up([*remembered, *names, *hidden])
+    if any(topic not in status.ids and topic not in status.hidden for topic in remembered):
         sleep(PROPAGATION_DELAY)  # A topic that has only just been created must not count as lost.
-        late_ids, late_denied = cluster.look_up(missing)
-        ids |= late_ids
-        denied += late_denied
-    visible = [topic for topic in remembered if topic not in denied]
+        status = cluster.look_up([*remembered, *names, *hidden])
+    ids = status.ids
+    visible = [topic for topic in remembered if topic not in status.hidden]
     lost = [topic for topic in visible if not is_same(state.topics[topic].id, ids.get(topic))]
 
     # A wildcard stops matching a topic once another cluster uses a prefix that covers it. A group
@@ -65,8 +81,30 @@ def read_topics(cluster: KafkaCluster, patterns: Sequence[str], state: BrokerSta
     listed += cluster.partitions(
         [each for each in visible if each not in names and each not in lost]
     )
-    partitions = [(topic, number) for topic, number in listed if topic in ids]
-    return GroupTopics(partitions, ids, lost, [topic for topic in remembered if topic in denied])
+    # A topic that has become visible just now isn't listed, and so must still count as hidden.
+    status.hidden.extend(each for each in hidden if each not in status.hidden)
+    return GroupTopics([(topic, number) for topic, number in listed if topic in ids], status, lost)
+
+
+def describe_unreadable(denied: Sequence[str], leaderless: Collection[Partition] = ()) -> str:
+    """Return a group's `rejection` if it can't read some of its topics, or an empty string."""
+    if denied:
+        return (
+            f"event.backend: Kafka denies access to {_name_some(denied)}; check Kafka's ACLs, or "
+            "change the group's patterns to leave the topic out"
+        )
+    if leaderless:
+        topics = _name_some([topic for topic, _ in leaderless])
+        return (
+            f"event.backend: Kafka has no leader for a partition of {topics}; start the brokers "
+            "that hold its replicas"
+        )
+    return ""
+
+
+def _name_some(topics: Sequence[str]) -> str:
+    first, *others = sorted(set(topics))
+    return f"{first!r} and {len(others)} more" if others else repr(first)
 
 
 def is_same(earlier_id: str, topic_id: str | None) -> bool:
@@ -100,33 +138,78 @@ def other_owner(commits: Iterable[TopicPartition], ours: CommitOrigin) -> Commit
 
 def initial_offsets(
     cluster: KafkaCluster,
-    partitions: Iterable[Partition],
-    topic_ids: Mapping[str, str],
+    partitions: Collection[Partition],
+    status: TopicStatus,
     state: BrokerState,
     since: float,
 ) -> dict[Partition, int]:
     """Return where a group goes on in partitions without a commit. That offset may have expired.
 
+    It is `UNKNOWN_OFFSET` if it depends on a partition that has no leader.
+
     Args:
         since: The Unix time at which the group starts in the topics that are older than it.
     """
+    appeared = [p for p in partitions if p[0] not in state.topics and state.is_new(p[0])]
+    older = older_topics(cluster, appeared, status, since) if since and appeared else set()
+
     offsets = {}
     by_time = []
     for partition in partitions:
         topic, number = partition
         saved = state.topics.get(topic)
-        if saved is None and not state.is_new(topic):
-            by_time.append(partition)
-        elif saved is None or not is_same(saved.id, topic_ids[topic]):
+        if saved is None:
+            is_new = state.is_new(topic) and topic not in older
+            offsets[partition] = 0 if is_new else UNKNOWN_OFFSET
+        elif not is_same(saved.id, status.ids[topic]):
             offsets[partition] = 0
         else:
             offsets[partition] = saved.offset(number)
-            # Without IDs, this may be a new topic, whose first events we must not skip.
-            if not (saved.id and topic_ids[topic]):
-                by_time.append(partition)
+        # Without IDs, this may be a new topic, whose first events we must not skip.
+        may_be_replaced = saved is not None and not (saved.id and status.ids[topic])
+        if offsets[partition] == UNKNOWN_OFFSET or may_be_replaced:
+            by_time.append(partition)
+    by_time = [each for each in by_time if each not in status.leaderless]
     for partition, offset in cluster.offsets(by_time, since).items():
-        offsets[partition] = min(offset, offsets.get(partition, offset))
+        offsets[partition] = min(offset, offsets[partition])
     return offsets
+
+
+def older_topics(
+    cluster: KafkaCluster, partitions: Iterable[Partition], status: TopicStatus, since: float
+) -> set[str]:
+    """Return the topics that have only just appeared, but are older than a Unix time.
+
+    ACLs may have hidden them. Kafka doesn't say when it created a topic, and a new one can have old
+    timestamps, because producers choose those. Skipping its events would lose them, so an old first
+    record only counts if we or the broker have stamped it, or if retention has had time to act.
+    """
+    partitions = [each for each in partitions if each not in status.leaderless]
+    oldest = cluster.oldest_offsets(partitions)
+    starts = cluster.offsets(partitions, since - CLOCK_TOLERANCE)
+    old = [each for each in partitions if starts[each] > oldest[each]]
+    older = {each[0] for each in old if oldest[each] > 0}
+
+    unread = {each: 0 for each in old if each[0] not in older and each[0] not in status.denied}
+    if not unread:
+        return older
+    deadline = monotonic() + 2 * TIMEOUT
+    with cluster.reading(unread) as consumer:
+        while unread:
+            if monotonic() > deadline:
+                raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
+            for message in poll(consumer, PROPAGATION_DELAY):
+                error = message.error()
+                if error is not None and error.code() != KafkaError._PARTITION_EOF:
+                    raise KafkaException(error)
+                partition = cluster.topic_of(message), message.partition()
+                if unread.pop(partition, None) is None:
+                    continue
+                consumer.pause([cluster.topic_partition(partition)])
+                is_old = error is None and message.offset() < starts[partition]
+                if is_old and has_time_of_arrival(message, partition[0]):
+                    older.add(partition[0])
+    return older
 
 
 def adopt(cluster: KafkaCluster, name: str, ours: CommitOrigin) -> None:

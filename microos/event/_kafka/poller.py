@@ -33,6 +33,7 @@ from microos.event._kafka.cluster import (
     KafkaException,
     Partition,
     TopicPartition,
+    TopicStatus,
 )
 from microos.event._kafka.group_offsets import applicable, initial_offsets, is_same, other_owner
 from microos.event._kafka.progress import (
@@ -86,7 +87,10 @@ class GroupMembership(Protocol):
     async def origin(self) -> CommitOrigin: ...
 
     async def assign(
-        self, assigned: dict[Partition, PartitionAssignment], topic_ids: dict[str, str]
+        self,
+        assigned: dict[Partition, PartitionAssignment],
+        topic_ids: dict[str, str],
+        set_aside: set[Partition],
     ) -> None: ...
 
     async def exchange(self, batch: RecordBatch, is_revoked: bool) -> PollerActions: ...
@@ -300,7 +304,8 @@ class KafkaPoller:
 
         cluster = self._cluster
         commits = self._read_commits(consumer, partitions)
-        self._topic_ids = cluster.topic_ids(topic for topic, _ in commits)
+        status = cluster.look_up(topic for topic, _ in commits)
+        self._topic_ids = status.ids
         state: BrokerState = self._call(self._membership.broker_state)
 
         # The group's owner or one of its topics may have changed since we joined. Joining again
@@ -316,27 +321,30 @@ class KafkaPoller:
             if not is_same(saved.id if saved else "", self._topic_ids.get(topic)):
                 raise MembershipLostError
 
+        # We can't tell where to resume a partition without a leader, but it mustn't hold up the
+        # others. So we leave it unread, and the node's thread rejoins once it has a leader.
+        set_aside = status.leaderless.intersection(commits)
+        commits = {each: commits[each] for each in commits if each not in set_aside}
+
         # Commit before any handler starts. Otherwise, the partitions would still appear released
         # after an immediate crash, and their next owner wouldn't know that there had been one.
-        assigned = self._plan_resumption(commits, state)
+        assigned = self._plan_resumption(commits, status, state)
         offsets = self._commit_progress(
             consumer, {p: each.progress for p, each in assigned.items()}
         )
         consumer.assign([cluster.topic_partition(p, offset) for p, offset in offsets.items()])
         self._next_offsets = offsets
-        self._call(self._membership.assign, assigned, self._topic_ids)
+        self._call(self._membership.assign, assigned, self._topic_ids, set_aside)
 
     def _plan_resumption(
-        self, commits: dict[Partition, TopicPartition], state: BrokerState
+        self, commits: dict[Partition, TopicPartition], status: TopicStatus, state: BrokerState
     ) -> dict[Partition, PartitionAssignment]:
         """Work out where to resume each partition, given what Kafka still has of it."""
         cluster = self._cluster
         valid = applicable(commits, self._topic_ids, cluster.id)
         uncommitted = [partition for partition in commits if partition not in valid]
         oldest = cluster.oldest_offsets(commits)
-        starts = initial_offsets(
-            cluster, uncommitted, self._topic_ids, state, self._membership.since
-        )
+        starts = initial_offsets(cluster, uncommitted, status, state, self._membership.since)
         ends = cluster.end_offsets(commits)
 
         assigned = {}

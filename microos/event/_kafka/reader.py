@@ -25,9 +25,10 @@ from microos.event._kafka.cluster import (
     KafkaError,
     KafkaException,
     Partition,
+    TopicStatus,
     poll,
 )
-from microos.event._kafka.group_offsets import is_same
+from microos.event._kafka.group_offsets import is_same, older_topics
 from microos.event._kafka.records import base_position
 from microos.event._log.chunk import EventFilter
 from microos.event._record import StoredEvent, decode_record
@@ -217,15 +218,23 @@ class KafkaSubscription:
         event_filter: EventFilter,
         hint: Any,
         ends: dict[Partition, int],
-        topic_ids: dict[str, str],
+        status: TopicStatus,
+        start: float,
     ) -> None:
-        """`ends` has the offsets to start at. Other partitions start at the filter's `since`."""
+        """Start at the offsets in `ends`, and in other partitions at the filter's `since`.
+
+        Args:
+            status: That of the topics in `ends`, or of those that would be there with a leader.
+            start: The Unix time of `ends`, or 0 if the subscription doesn't start at the end.
+        """
         self._cluster = cluster
         self._filter = event_filter
         self._hint = hint
         self._next_offsets = dict(ends)
         """The offset that should come next in each assigned partition."""
-        self._topic_ids = topic_ids
+        self._topic_ids = status.ids
+        self._leaderless_at_start = status.leaderless
+        self._start = start
         self._rejection = ""
         """The last rejection that looking for new partitions has met."""
         self._is_closed = False
@@ -273,7 +282,8 @@ class KafkaSubscription:
         """Start reading the matching partitions that aren't assigned yet."""
         cluster = self._cluster
         partitions = cluster.partitions(self._filter.patterns)
-        topic_ids = cluster.topic_ids(topic for topic, _ in partitions)
+        status = cluster.look_up(topic for topic, _ in partitions)
+        topic_ids = status.ids
 
         # librdkafka goes on at the old offsets in a topic that has been recreated, so we start it
         # over. A topic that is merely missing may be one that this broker has yet to hear of.
@@ -295,8 +305,15 @@ class KafkaSubscription:
         for error in restarted.values():
             self._pass_on(error)
 
-        new = set(partitions) - self._next_offsets.keys()
-        starts = cluster.offsets(new, self._filter.since)
+        new = set(partitions) - self._next_offsets.keys() - status.leaderless
+        unreadable = set(status.denied).difference(self._filter.patterns)
+        new = {each for each in new if each[0] not in unreadable}
+
+        # A partition that we only now get to read may have events from before the subscription.
+        older = older_topics(cluster, new, status, self._start) if self._start else set()
+        late = {each for each in new if each[0] in older or each in self._leaderless_at_start}
+        starts = cluster.offsets(new - late, self._filter.since)
+        starts |= cluster.offsets(late, self._start)
         consumer.incremental_assign(
             [cluster.topic_partition(partition, offset) for partition, offset in starts.items()]
         )
@@ -310,7 +327,12 @@ class KafkaSubscription:
             # The end of a partition arrives as an error, along with the offset that comes next.
             if error is not None and error.code() != KafkaError._PARTITION_EOF:
                 failure = self._cluster.translate(error)
-                if not isinstance(failure, UnavailableError):
+                # A wildcard only stands for the topics that we may read. librdkafka keeps trying.
+                is_left_out = (
+                    error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
+                    and self._cluster.topic_of(message) not in self._filter.patterns
+                )
+                if not isinstance(failure, UnavailableError) and not is_left_out:
                     self._pass_on(failure)
                 continue
 

@@ -79,6 +79,8 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _TIME_MAX = (1 << 57) - 1
 _TEXT_MAX = limits.EVENT_STRING_LENGTH
+_LOG_APPEND_TIME = 2
+"""The client library's `TIMESTAMP_LOG_APPEND_TIME`."""
 _INVALID_TEXT = "backslashreplace"
 
 _is_plain_traceparent = re.compile(
@@ -187,10 +189,7 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     # cluster's name, and a stream processor takes our headers along to another topic. Dead letters
     # stay ours under any name, because a cluster that has restored our backup reads them.
     own_prefix = _source(cluster, "")
-    is_from_microos = (
-        headers.get("ce_type") == topic
-        and list(headers)[: len(_LEADING_HEADERS)] == _LEADING_HEADERS
-    )
+    is_from_microos = _is_from_microos(headers, topic)
     is_ours = is_from_microos and (
         headers["ce_source"].startswith(own_prefix) or topic.endswith(DEAD_LETTER_SUFFIX)
     )
@@ -254,6 +253,19 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
     )
     position = base_position(topic, partition) + offset
     return StoredEvent(position, key_hash(key, position), encode(record))
+
+
+def has_time_of_arrival(message: Any, topic: str) -> bool:
+    """Return whether a record's timestamp is known to say when it was published."""
+    is_stamped_by_broker = message.timestamp()[0] == _LOG_APPEND_TIME
+    return is_stamped_by_broker or _is_from_microos(_headers(message), topic)
+
+
+def _is_from_microos(headers: dict[str, str], topic: str) -> bool:
+    return (
+        headers.get("ce_type") == topic
+        and list(headers)[: len(_LEADING_HEADERS)] == _LEADING_HEADERS
+    )
 
 
 def _shorten(id: str) -> str:

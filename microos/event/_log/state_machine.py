@@ -527,6 +527,19 @@ class EventStateMachine(TypedStateMachine[Command, Result, _EventLogSnapshot]):
             else:
                 self._expired_count += 1
 
+    @property
+    def newest_time(self) -> float:
+        """The Unix time of the newest event, even if it has expired, or 0."""
+        return self._times[1] / 1e6
+
+    @property
+    def retained_since(self) -> float | None:
+        """The Unix time of the oldest event that hasn't expired, if there is one."""
+        if self.expired == self.last:
+            return None
+        has_closed = self._expired_count < len(self.closed)
+        return (self.closed[self._expired_count].earliest if has_closed else self._times[0]) / 1e6
+
     def expired_chunks(self) -> list[ClosedChunk]:
         """Return the chunks that have expired but are still there, oldest first."""
         return list(islice(self.closed, self._expired_count))

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from socket import AF_INET, SOCK_STREAM
-from threading import Timer
+from threading import Event, Timer
 from typing import Any
 
 import msgspec
@@ -27,9 +27,12 @@ from confluent_kafka.cimpl import NewTopic
 import microos
 from microos import blocking
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
+from microos.event._kafka import group_offsets
 from microos.event._kafka.producer import PROMPT_REJECTION
 from microos.event._kafka.progress import origin_of, to_commit
 from microos.event._kafka.reader import DISCOVERY_INTERVAL
+from microos.event._kafka.records import to_kafka
+from microos.event._record import EventRecord
 from microos.settings._kafka_url import parse_url
 from tests.support.processes import eventually, suspend
 from tests.support.servers.kafka import KafkaServer
@@ -99,7 +102,7 @@ class Mailer:
         self.handled: list[int] = []
         self.is_broken = False
 
-        @self.service.on(pattern, group="mail", durable=True, **options)
+        @self.service.on(*pattern.split(), group="mail", durable=True, **options)
         def mail(number: int) -> None:
             if self.is_broken:
                 raise ValueError("no mail server")
@@ -119,6 +122,14 @@ def server(kafka: str) -> Kafka:
 def wait(futures: Mapping[Any, Future[Any]]) -> Any:
     (future,) = futures.values()
     return future.result(PATIENCE)
+
+
+def wait_for_letters(node: blocking.Node, *numbers: int) -> None:
+    eventually(
+        lambda: sorted(each.value for each in node.events.dead_letters("mail")) == [*numbers],
+        f"the dead letters are {numbers}",
+        timeout=PATIENCE,
+    )
 
 
 def finding(node: blocking.Node, check: str) -> str:
@@ -141,6 +152,58 @@ def test_a_retry_reaches_its_group_without_a_write_to_the_topic(server: Kafka) -
 
         mailer.wait_for(1)
         assert len(node.events.search(TOPIC)) == 1
+
+
+@pytest.mark.parametrize("first", ["retries", "newer events"])
+def test_a_retry_never_overlaps_with_an_event_of_its_key(server: Kafka, first: str) -> None:
+    service = microos.Service("shop")
+    keys = [f"order-{number}" for number in range(8)]
+    running: list[str] = []
+    overlaps: list[str] = []
+    handled: list[str] = []
+    is_broken = True
+    may_finish = Event()
+
+    @service.on(TOPIC, group="mail", durable=True, attempts=1)
+    def mail(key: str) -> None:
+        if is_broken:
+            raise ValueError("no mail server")
+        overlaps.extend([key] * running.count(key))
+        running.append(key)
+        if key in keys:
+            may_finish.wait(PATIENCE)
+        running.remove(key)
+        handled.append(key)
+
+    # Kafka gives all keys to one of the two nodes, whereas the log divides them.
+    client = microos.Settings.local(client=True, event={"backend": server.url})
+    with (
+        server.open(service) as node,
+        blocking.open(service, settings=client, seeds=[node.address]) as other,
+    ):
+        other.wait_ready(PATIENCE)
+        topic = node.events.topic(TOPIC, str)
+        topic.publish_many([*keys, "late"], keys=[*keys, "late"], timeout=PATIENCE)
+        eventually(lambda: len(node.events.dead_letters("mail")) == 9, "all fail", timeout=PATIENCE)
+        is_broken = False
+
+        def retry(*wanted: str) -> None:
+            for letter in node.events.dead_letters("mail"):
+                if letter.key in wanted:
+                    node.events.retry_one("mail", letter.id)
+
+        def publish(*wanted: str) -> None:
+            topic.publish_many(wanted, keys=wanted, timeout=PATIENCE)
+
+        start, follow = (retry, publish) if first == "retries" else (publish, retry)
+        start(*keys)
+        eventually(lambda: len(running) == len(keys), "all keys are running", timeout=PATIENCE)
+        follow(*keys)
+        follow("late")  # It comes after the others, and its key is free.
+        eventually(lambda: "late" in handled, "other keys go on", timeout=PATIENCE)
+        may_finish.set()
+        eventually(lambda: len(handled) == 2 * len(keys) + 1, "all are handled", timeout=PATIENCE)
+    assert not overlaps
 
 
 def test_a_dead_letter_whose_copy_is_rejected_is_still_listed(server: Kafka) -> None:
@@ -246,7 +309,13 @@ def test_a_group_that_starts_at_the_end_gets_later_events_whatever_their_timesta
         server.produce(TOPIC, 1, timestamp=earlier)
         server.create("order.paid")
         server.produce("order.paid", 2, timestamp=earlier)
-        mailer.wait_for(1, 2)
+
+        # One of our own nodes, whose clock lags.
+        record = EventRecord("order.sent", "", "3", int((time.time() - 30) * 1e6), "", b"\x03")
+        server.create(record.topic)
+        _, headers = to_kafka(record, "shop")
+        server.produce(record.topic, 3, headers=headers, timestamp=record.time // 1000)
+        mailer.wait_for(1, 2, 3)
     assert 0 not in mailer.handled
 
 
@@ -353,34 +422,120 @@ def test_a_topic_that_is_denied_for_a_while_does_not_count_as_deleted(server: Ka
         assert not node.events.groups()[0].lost_topics
 
 
+@pytest.mark.parametrize(
+    ("patterns", "operation"), [("order.*", "READ"), (f"{TOPIC} order.paid", "ALL")]
+)
+def test_a_topic_that_is_denied_from_the_start_holds_up_no_other(
+    server: Kafka, patterns: str, operation: str
+) -> None:
+    mailer = Mailer(patterns, start="latest")
+    server.create(TOPIC)
+    server.create("order.paid")
+    server.produce(TOPIC, 0)
+    with ExitStack() as denial:
+        denial.enter_context(server.denying(TOPIC, operation))
+        with server.open(mailer.service) as node:
+            server.produce("order.paid", 1)
+            mailer.wait_for(1)
+            assert TOPIC in finding(node, "group_rejected")
+            denial.close()
+            server.produce(TOPIC, 2)
+            mailer.wait_for(2)
+            eventually(lambda: not node.events.groups()[0].rejection, "it ends", timeout=PATIENCE)
+    assert mailer.handled == [1, 2]
+
+
+def test_a_wildcard_subscription_leaves_out_a_topic_that_it_may_not_read(server: Kafka) -> None:
+    server.create(TOPIC)
+    server.create("order.paid")
+    with server.denying(TOPIC, "READ"), server.open() as node:
+        with node.events.topic("order.*").subscribe() as events:
+            for number in range(3):
+                server.produce("order.paid", number)
+                assert next(events).value == number
+
+
+def test_a_topic_that_was_hidden_when_its_group_started_at_the_end_is_not_replayed(
+    server: Kafka, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_offsets, "CLOCK_TOLERANCE", 0.0)
+    mailer = Mailer("order.*", start="latest")
+    server.create("order.paid")
+    server.create("order.stamped", {"message.timestamp.type": "LogAppendTime"})
+    server.create("order.trimmed")
+    server.produce("order.trimmed", 0)
+    server.expire("order.trimmed")
+    server.produce("order.trimmed", 0)
+    server.produce("order.stamped", 0)
+    with server.open() as node:
+        node.events.topic(TOPIC).publish(0, timeout=PATIENCE)
+
+    hidden = [TOPIC, "order.stamped", "order.trimmed"]
+    with ExitStack() as denials:
+        for topic in hidden:
+            denials.enter_context(server.denying(topic))
+        with (
+            server.open(mailer.service) as node,
+            node.events.topic("order.*").subscribe() as events,
+        ):
+            server.produce("order.paid", 1)
+            mailer.wait_for(1)
+            denials.close()
+            for number, topic in enumerate(hidden, 2):
+                server.produce(topic, number)
+            mailer.wait_for(2, 3, 4)
+            assert not node.events.groups()[0].lost
+            assert sorted(next(events).value for _ in range(4)) == [1, 2, 3, 4]
+    assert sorted(mailer.handled) == [1, 2, 3, 4]
+
+
+def forget_resolved_letters(node: blocking.Node) -> None:
+    """Skip the dead letters, and wait until the log has removed them."""
+    node.events.discard("mail")
+    node.events.retention(seconds=1.0)
+    eventually(lambda: not node.events.search("**.dlq"), "they have expired", timeout=PATIENCE)
+    node.events.retention(seconds=3600.0)
+
+
+def test_a_stale_backup_does_not_bring_back_what_was_resolved_before_it(server: Kafka) -> None:
+    mailer = Mailer(attempts=1)
+    mailer.is_broken = True
+    with server.open(mailer.service) as node:
+        server.produce(TOPIC, 1)
+        wait_for_letters(node, 1)
+        forget_resolved_letters(node)
+        backup = node.backup(stale=True)
+        server.produce(TOPIC, 2)
+        wait_for_letters(node, 2)
+        eventually(lambda: not node.events.groups()[0].lag, "it is committed", timeout=PATIENCE)
+
+        node.restore(backup)
+
+        wait_for_letters(node, 2)
+
+
 @pytest.mark.parametrize("operation", ["ALL", "READ"])
 def test_a_denied_topic_does_not_hold_up_the_other_dead_letters_after_a_restore(
     server: Kafka, operation: str, tmp_path: Path
 ) -> None:
     service = microos.Service("shop")
 
-    @service.on(TOPIC, "order.paid", group="mail", durable=True, attempts=1)
+    @service.on("order.*", group="mail", durable=True, attempts=1)
     def mail(number: int) -> None:
         raise ValueError("no mail server")
-
-    def wait_for_letters(*numbers: int) -> None:
-        eventually(
-            lambda: sorted(each.value for each in node.events.dead_letters("mail")) == [*numbers],
-            f"the dead letters are {numbers}",
-            timeout=PATIENCE,
-        )
 
     with server.open(service, data_dir=tmp_path) as node:
         backup = node.backup()
         node.events.topic(TOPIC).publish(1, timeout=PATIENCE)
         node.events.topic("order.paid").publish(2, timeout=PATIENCE)
-        wait_for_letters(1, 2)
+        wait_for_letters(node, 1, 2)
         eventually(lambda: not node.events.groups()[0].lag, "both are committed", timeout=PATIENCE)
         with server.denying("order.paid.dlq", operation):
             node.restore(backup)
-            wait_for_letters(1)
+            wait_for_letters(node, 1)
+            forget_resolved_letters(node)
     with server.open(service, data_dir=tmp_path) as node:
-        wait_for_letters(1, 2)
+        wait_for_letters(node, 2)
 
 
 def test_only_the_offset_of_a_mirrored_commit_applies(server: Kafka) -> None:

@@ -407,6 +407,48 @@ def test_events_survive_a_leader_dying_while_a_consumer_gets_sigterm(
     workers.check()
 
 
+def test_a_partition_without_a_leader_holds_up_no_other(cluster: SecureKafka) -> None:
+    cluster.start()
+    admin = cluster.admin()
+    wait_for(lambda: len(admin.list_topics(timeout=2.0).brokers) == 3, "all brokers are up")
+    topics = [
+        NewTopic("lone.order.placed", 2, replica_assignment=[[0], [0]]),
+        NewTopic("lone.order.paid", 1, replica_assignment=[[1]]),
+    ]
+    for future in admin.create_topics(topics, request_timeout=TIMEOUT).values():
+        future.result()
+    settings = settings_for(cluster.url("lone."))
+    service = microos.Service("shop")
+    handled: list[str] = []
+
+    @service.on("order.*", group="mail", durable=True, start="latest")
+    def mail(value: str) -> None:
+        handled.append(value)
+
+    def publish(topic: str, value: str) -> None:
+        wait_for(lambda: node.events.topic(topic).publish(value), f"{value!r} is published")
+
+    with blocking.open(settings=settings) as node:
+        publish("order.placed", "before")
+    cluster.brokers[0].stop()
+    admin = cluster.admin()
+    wait_for(lambda: partitions_of(admin, "lone.order.placed")[0].leader < 0, "it has no leader")
+
+    with blocking.open(service, settings=settings) as node:
+        node.wait_ready(TIMEOUT)
+        with node.events.topic("order.*").subscribe() as events:
+            publish("order.paid", "during")
+            wait_for(lambda: handled, "the other topic is handled")
+            assert next(events).value == "during"
+            assert "'order.placed'" in wait_for(node.events.groups, "they are listed")[0].rejection
+
+            cluster.start()
+            publish("order.placed", "after")
+            wait_for(lambda: "after" in handled, "the topic is handled")
+            assert next(e.value for e in events if e.value != "during") == "after"
+    assert "before" not in handled
+
+
 def test_new_topics_need_two_of_three_replicas_even_if_a_broker_is_down(
     cluster: SecureKafka,
 ) -> None:
