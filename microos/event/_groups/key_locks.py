@@ -105,7 +105,7 @@ class KeyLocker:
         return current
 
     def _still_wanted(self) -> set[int]:
-        return {key for key in self._wanted if key in self._pending} - self._paused
+        return {key for key in sorted(self._wanted) if key in self._pending} - self._paused
 
     def _current(self) -> KeyLocks:
         locked = self._still_wanted()
