@@ -489,6 +489,12 @@ def test_a_topic_that_was_hidden_when_its_group_started_at_the_end_is_not_replay
     assert sorted(mailer.handled) == [1, 2, 3, 4]
 
 
+@pytest.fixture
+def no_deduplication(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For ten minutes, the log would recognize even a dead letter that has expired."""
+    monkeypatch.setattr("microos.event._log.ids.WINDOW", 0)
+
+
 def forget_resolved_letters(node: blocking.Node) -> None:
     """Skip the dead letters, and wait until the log has removed them."""
     node.events.discard("mail")
@@ -497,6 +503,7 @@ def forget_resolved_letters(node: blocking.Node) -> None:
     node.events.retention(seconds=3600.0)
 
 
+@pytest.mark.usefixtures("no_deduplication")
 def test_a_stale_backup_does_not_bring_back_what_was_resolved_before_it(server: Kafka) -> None:
     mailer = Mailer(attempts=1)
     mailer.is_broken = True
@@ -515,6 +522,7 @@ def test_a_stale_backup_does_not_bring_back_what_was_resolved_before_it(server: 
 
 
 @pytest.mark.parametrize("operation", ["ALL", "READ"])
+@pytest.mark.usefixtures("no_deduplication")
 def test_a_denied_topic_does_not_hold_up_the_other_dead_letters_after_a_restore(
     server: Kafka, operation: str, tmp_path: Path
 ) -> None:
