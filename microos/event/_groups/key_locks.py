@@ -5,7 +5,7 @@ the log and the broker divide their keys differently, and so the retry and the k
 usually reach different consumers. The one with the retry therefore locks the key first:
 
     the retry's consumer              each consumer of the group, including that one
-    commits the key as `locked` ───▶ starts no more of the broker's events with that key
+    commits the key as `locked` ────▶ starts no more of the broker's events with that key
                                  ◀─── commits that it has `seen` the lock, and is `busy` or not
     runs the retry once all have seen the lock, and none is busy with the key
     commits without the key ────────▶ goes on with the key

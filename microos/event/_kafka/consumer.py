@@ -123,7 +123,7 @@ class KafkaConsumer(GroupConsumer):
         self._has_updates = ResettableEvent()
 
     def stall(self) -> None:
-        """Do nothing, because Kafka's events don't depend on this node's disk."""
+        """Do nothing, because the log consumer takes us along when it leaves the group."""
 
     def resume(self) -> None:
         """Do nothing, because this consumer never stalls."""
