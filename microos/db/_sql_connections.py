@@ -10,10 +10,11 @@ reliably. MySQL has no settings for one transaction, so its proxies have to trac
 
 A read-only server counts as down, even for reads. It may be a demoted primary, whose stale rows
 would fail conditional writes with a `ConflictError`, and whose outbox would be relayed over and
-over. New connections to it are refused. The pool is dropped as soon as a write or a health check
-finds its server read-only, so that the host name is resolved again and leads to the new primary.
-On PostgreSQL, every transaction checks that as well, and follows the rules for synchronous standbys
-in `_base/failures/postgresql_commits.py`.
+over. New connections to it are refused, and every transaction checks it in its first round trip.
+The pool is dropped as soon as one finds its server read-only, so that the host name is resolved
+again and leads to the new primary. On PostgreSQL, transactions also notice when a pooler has put
+another server behind their connection, and follow the rules for synchronous standbys in
+`_base/failures/postgresql_commits.py`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import os
 import select
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from inspect import signature
 from typing import Any
 
@@ -73,14 +74,19 @@ CONNECTION_MAX_AGE = 200
 DRIVERS = {"sqlite": "pysqlite", "postgresql": "psycopg", "mysql": "pymysql"}
 ALIASES = {"postgres": "postgresql", "mariadb": "mysql"}
 
+POSTMASTER = "extract(epoch FROM pg_postmaster_start_time())::text"
+"""Identifies a run of a PostgreSQL server. A primary can't change its timeline within one."""
+
 POSTGRESQL_BEGIN = (
     f"BEGIN {commits.ISOLATION}; SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'; "
     f"SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TIMEOUT}s'; "
-    f"SELECT {commits.SERVER_STATE}, {commits.WAIT_FOR_STANDBYS}, {commits.SHOW_WARNINGS}"
+    f"SELECT {commits.SERVER_STATE}, {POSTMASTER}, "
+    f"{commits.WAIT_FOR_STANDBYS}, {commits.SHOW_WARNINGS}"
 )
 POSTGRESQL_BEFORE_QUERY = (
     f"SET LOCAL TRANSACTION {commits.ISOLATION}; "
-    f"SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'; SELECT {commits.SERVER_STATE}"
+    f"SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'; "
+    f"SELECT {commits.SERVER_STATE}, {POSTMASTER}"
 )
 
 # MySQL ignores `/*M! … */` comments, and MariaDB ignores the `/*!800xx … */` comments used here.
@@ -99,6 +105,10 @@ MYSQL_SESSION = (
 READ_ONLY_FLAGS = {
     "mysql": "SELECT @@read_only, @@innodb_read_only",  # Aurora's replicas set only the second.
 }
+
+# These flags are from MySQL's client/server protocol.
+CLIENT_MULTI_STATEMENTS = 1 << 16
+SERVER_STATUS_IN_TRANS = 1
 
 # The following codes are PostgreSQL's SQLSTATEs, MySQL's error numbers and SQLite's error names.
 
@@ -149,6 +159,10 @@ class _ReadOnlyServerError(ConnectionError):
     """An open connection has turned out to lead to a server that isn't the primary."""
 
 
+class _ServerChangedError(ConnectionError):
+    """A pooler has put another server behind an open connection. Nothing was changed."""
+
+
 class _UncertainCommitError(Exception):
     """A transaction may or may not have been committed."""
 
@@ -197,6 +211,8 @@ class SQLConnections:
         sa.event.listen(self.sqlalchemy_engine, "connect", self._configure)
         if self.kind != "sqlite":
             sa.event.listen(self.sqlalchemy_engine, "checkout", self._require_open)
+        if self.kind == "mysql":
+            sa.event.listen(self.sqlalchemy_engine, "do_execute", self._execute_on_mysql)
         # A lost connection may have been waiting for a standby, or be the sign of a restart.
         doubt = self._confirmation.doubt
         sa.event.listen(self.sqlalchemy_engine, "invalidate", lambda *_: doubt())
@@ -241,6 +257,9 @@ class SQLConnections:
         if self.needs_primary and self.kind == "postgresql":
             # If the URL leads to several hosts, this also makes libpq search them for the primary.
             options = {"target_session_attrs": "read-write", **options}
+        if self.kind == "mysql":  # See `_execute_on_mysql`.
+            flags = options.get("client_flag", 0) | CLIENT_MULTI_STATEMENTS
+            options = {**options, "client_flag": flags}
         try:
             connection = dialect.connect(*arguments, **options)
         except self.driver.OperationalError as error:
@@ -255,10 +274,28 @@ class SQLConnections:
     def _is_read_only(self, connection: Any) -> bool:
         with closing(connection.cursor()) as cursor:
             cursor.execute(READ_ONLY_FLAGS[self.kind])
-            return any(str(flag).lower() not in ("0", "off") for flag in cursor.fetchone())
+            return _is_any_on(cursor.fetchone())
+
+    def _execute_on_mysql(self, cursor: Any, statement: str, values: Any, _: object = None) -> bool:
+        """Run a statement, and check the server in the same round trip if it starts a transaction.
+
+        A server keeps its connections when it becomes a replica. It would go on answering reads,
+        and an administrator's writes too. Returning True tells SQLAlchemy that the statement ran.
+        """
+        if not self.needs_primary or cursor.connection.server_status & SERVER_STATUS_IN_TRANS:
+            cursor.execute(statement, values)
+            return True
+        cursor.execute(f"{READ_ONLY_FLAGS['mysql']}; {statement}", values)
+        is_read_only = _is_any_on(cursor.fetchone())
+        try:
+            cursor.nextset()
+        finally:
+            if is_read_only:  # A replica's errors are as outdated as its rows.
+                raise _ReadOnlyServerError("the server is read-only")
+        return True
 
     def require_primary(self) -> None:
-        """Leave a server that has been demoted, which reads alone would never notice."""
+        """Leave a server that has been demoted, even if nobody is using it."""
         if not self.needs_primary:
             return
         if self.kind == "postgresql":
@@ -309,7 +346,11 @@ class SQLConnections:
             connection = pool.connect() if is_raw else self.sqlalchemy_engine.connect()
             with closing(connection):
                 if self.kind == "postgresql" and isinstance(connection, sa.Connection):
-                    self._begin_on_postgresql(connection)
+                    try:
+                        self._begin_on_postgresql(connection)
+                    except _ServerChangedError:
+                        connection.rollback()  # This lets it reconnect, with the pool's checks.
+                        self._begin_on_postgresql(connection)
                 yield connection
         except (sa.exc.DBAPIError, self.driver.Error, _ReadOnlyServerError) as error:
             cause = getattr(error, "orig", None) or error  # The wrapper quotes the parameters.
@@ -336,7 +377,7 @@ class SQLConnections:
                 last_doubt = self._confirmation.last_doubt
                 with self.driver.ClientCursor(raw) as cursor:
                     cursor.execute(POSTGRESQL_BEGIN + self._local_role, ())
-                    started_at = self._read_server_state(cursor)
+                    started_at = self._read_server_state(cursor, connection.info)
                 if not self._confirmation.is_needed(started_at):
                     return
                 _commit_confirmation(raw)
@@ -347,22 +388,27 @@ class SQLConnections:
             connection.invalidate()
             raise
 
-    def _read_server_state(self, cursor: Any) -> str:
+    def _read_server_state(self, cursor: Any, info: dict[str, Any]) -> str:
         """Check the first row of a cursor, which is `SERVER_STATE`, and return the start time."""
         while cursor.pgresult.ntuples == 0:
             cursor.nextset()
-        is_read_only, started_at, *_ = cursor.fetchone()
+        is_read_only, started_at, postmaster, *_ = cursor.fetchone()
         if not self.needs_primary:
             return ""
         if is_read_only == "on":
             raise _ReadOnlyServerError(commits.READ_ONLY)
+        if info.get("postmaster", postmaster) != postmaster:  # `_sql_identity.py` records it.
+            raise _ServerChangedError("the server has changed behind an open connection")
         return str(started_at)
 
     def fetch(self, query: str, values: Sequence[Any]) -> list[Any]:
         """Return a query's rows in one round trip, without the CPU time that SQLAlchemy takes."""
         if self.kind != "postgresql":
             with self.connect(is_raw=True) as connection, closing(connection.cursor()) as cursor:
-                cursor.execute(query, values)
+                if self.kind == "mysql":
+                    self._execute_on_mysql(cursor, query, values)
+                else:
+                    cursor.execute(query, values)
                 return list(cursor.fetchall())
 
         # Statements that are sent together form a transaction. The server can't bind their
@@ -374,11 +420,13 @@ class SQLConnections:
                 self.driver.ClientCursor(connection.dbapi_connection) as cursor,
             ):
                 cursor.execute(statements, values)
-                if not self._confirmation.is_needed(self._read_server_state(cursor)):
-                    while cursor.nextset():
-                        pass
-                    return list(cursor.fetchall())
-            self.require_primary()  # This has the standbys confirm.
+                with suppress(_ServerChangedError):
+                    started_at = self._read_server_state(cursor, connection.info)
+                    if not self._confirmation.is_needed(started_at):
+                        while cursor.nextset():
+                            pass
+                        return list(cursor.fetchall())
+            self.require_primary()  # This reconnects, or has the standbys confirm.
 
     @contextmanager
     def transaction(self) -> Iterator[sa.Connection]:
@@ -461,6 +509,10 @@ def _commit_confirmation(connection: Any) -> None:
             return
         if problem := reply.error_message.decode(errors="replace"):
             raise ConnectionError(f"{commits.UNCONFIRMED} ({problem.splitlines()[0]})")
+
+
+def _is_any_on(flags: Sequence[object]) -> bool:
+    return any(str(flag).lower() not in ("0", "off") for flag in flags)
 
 
 def _code_of(error: BaseException | None) -> str | int | None:

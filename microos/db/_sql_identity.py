@@ -3,7 +3,7 @@
 A pool replaces a closed connection without any request failing, and by then the host name may lead
 to another database, or to a former primary of PostgreSQL (`kv/_engines/primaries.py`). Waiting for
 the next health check would let requests read and write there for seconds. So each connection is
-checked before its first use.
+checked before its first use, and replaced if a transaction finds another server behind it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
 
-from microos.db._sql_connections import SQLConnections, sa
+from microos.db._sql_connections import POSTMASTER, SQLConnections, sa
 from microos.db._workers import run_unattended
 from microos.kv._engines.primaries import (
     NO_TIMELINE,
@@ -95,6 +95,8 @@ class VerifiedConnections(SQLConnections):
         connection = super()._open(self.sqlalchemy_engine.dialect, None, (), options)
         try:
             connection.autocommit = True
+            # This comes first, so that a change of servers during the checks is noticed too.
+            info["postmaster"] = self._first_value(connection, f"SELECT {POSTMASTER}")
             info["timeline"] = self._timeline(connection)
         except BaseException:
             connection.close()
@@ -127,7 +129,7 @@ class VerifiedConnections(SQLConnections):
         connector = partial(self._open_with_timeline, {})
         run_unattended(partial(check.survey, self._libpq_options, connector))
 
-        # A pooler can change servers without closing our connections.
+        # The URL may allow connections to a standby, which has no timeline until it is promoted.
         with self.connect(is_raw=True) as connection:
             timeline = self._timeline(connection.dbapi_connection)
             has_changed = timeline != connection.info["timeline"]

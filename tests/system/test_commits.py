@@ -246,7 +246,7 @@ def test_writes_that_time_out_stay_invisible_and_do_not_pile_up(
             with pytest.raises(UnavailableError, match="synchronous_standby_names"):
                 store.write(name)
             with closing(Keys(primary.url, 1.0)) as newcomer, pytest.raises(UnavailableError):
-                newcomer.prepare()
+                newcomer.has("a")
         assert waiting(primary) == 2
         assert not store.has("a")
 
@@ -350,4 +350,20 @@ def test_a_commit_that_mariadb_refuses_as_read_only_had_no_effect() -> None:
         ):
             connection.exec_driver_sql("DELETE FROM orders")
             operator.backend.fetch("SET GLOBAL read_only = ON", ())
+        operator.backend.needs_primary = False
         assert operator.backend.fetch("SELECT count(*) FROM orders", ()) == [(1,)]
+
+
+@pytest.mark.parametrize("operation", ["read", "count", "write"])
+def test_mariadb_is_left_as_soon_as_it_turns_read_only(operation: str) -> None:
+    with running("mariadb") as server, started(Rows, server.url) as administrator:
+        operations = {
+            "read": lambda: administrator.has("a"),
+            "count": lambda: administrator.backend.count("orders", RowQuery(now=0, limit=9)),
+            "write": lambda: administrator.write("a"),
+        }
+        administrator.backend.fetch("SET GLOBAL read_only = ON", ())
+        with pytest.raises((ConnectionError, UnavailableError), match="read-only"):
+            operations[operation]()
+        administrator.backend.needs_primary = False
+        assert not administrator.has("a")

@@ -549,7 +549,7 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         """The location of each of those buckets whose keys aren't all in the cluster."""
         self.markers: dict[str, bytes] = {}
         """The version of the marker (`kv/_engines/markers.py`) of each of those, and of each
-        other bucket whose move hasn't finished. Any thread may look one up."""
+        other bucket whose move hasn't finished. It is replaced, never mutated."""
         self.departures = 0
         """Increases whenever a bucket may have left an engine. It isn't replicated."""
 
@@ -590,10 +590,7 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
             self.departures += command.bucket in self.external
             if command.bucket in self.names:
                 events.append(DurableBucketMoved())
-            if command.marker is None:
-                self.markers.pop(command.bucket, None)
-            else:
-                self.markers[command.bucket] = command.marker
+            self._set_marker(command.bucket, command.marker)
             if command.location == CLUSTER:
                 self.external.pop(command.bucket, None)
             else:
@@ -603,13 +600,22 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
 
     def _record_marker(self, command: RecordBucketMarker) -> None:
         if command.marker is None:
-            self.markers.pop(command.bucket, None)
+            self._set_marker(command.bucket, None)
         elif len(self.markers) < limits.KV_DURABLE_BUCKETS_MAX:
-            self.markers.setdefault(command.bucket, command.marker)
+            self._set_marker(command.bucket, self.markers.get(command.bucket, command.marker))
         else:
             raise LimitError(
                 "too many moves of buckets are unfinished; finish them", reason="count"
             )
+
+    def _set_marker(self, bucket: str, version: bytes | None) -> None:
+        if version != self.markers.get(bucket):
+            markers = self.markers.copy()
+            if version is None:
+                del markers[bucket]
+            else:
+                markers[bucket] = version
+            self.markers = markers
 
     def dump(self) -> _NamesState:
         external = self.external

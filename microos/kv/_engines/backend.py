@@ -59,6 +59,12 @@ class BackendWrite(msgspec.Struct, frozen=True):
     """If the server lacks it, write nothing, and report a `missing_marker_error`."""
 
 
+class VolatileName(bytes):
+    """A name or prefix in a bucket that isn't durable, whose reads may show unreplicated writes."""
+
+    __slots__ = ()
+
+
 BackendOperation = bytes | BackendWrite
 """A write, or the name of a key to read."""
 

@@ -15,12 +15,14 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import count
 from typing import Any, TypeVar, cast
 
 import msgspec
 
 from microos._base import limits
+from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.timing.backoff import Backoff
 from microos._base.types import Version
@@ -76,9 +78,15 @@ class BucketEngines:
         SettingsError: If a backend is invalid.
     """
 
-    def __init__(self, kernel: Kernel, driver: StoreDriver, primaries: Primaries) -> None:
+    def __init__(
+        self, kernel: Kernel, driver: StoreDriver, primaries: Primaries, declared: DurableNames
+    ) -> None:
         self.kernel = kernel
         self._primaries = primaries
+        self._declared = declared
+        self._settings_by_url: dict[str, list[str]] = {}
+        self._users_by_url: dict[str, tuple[object, list[str]]] = {}
+        """The last result of `_users_of`, after the `DurableNames.markers` that it is for."""
         self.driver = driver
         self.awaits_log = True
         """Whether operations still wait for this node's first copy of the locations."""
@@ -109,12 +117,29 @@ class BucketEngines:
     def _client_for_url(self, setting: str, url: str) -> EngineClient | None:
         if url == "cluster":
             return None
+        self._settings_by_url.setdefault(url, []).append(setting)
         if url not in self._clients_by_url:
-            primary = self._primaries.check_for("kv", "microos kv move BUCKET engine --discard")
+            acceptance = "microos kv move BUCKET engine --discard"
+            primary = self._primaries.check_for(partial(self._users_of, url), acceptance)
             self._clients_by_url[url] = EngineClient(self.kernel, setting, url, primary)
         engine_client = self._clients_by_url[url]
         self.kernel.engines.add(setting, url, engine_client.backend.ping)
         return engine_client
+
+    def _users_of(self, url: str) -> list[str]:
+        """Return the names of a URL's records of timelines (`primaries.py`). Threads: any."""
+        markers = self._declared.markers
+        known_markers, users = self._users_by_url.get(url, (None, []))
+        if known_markers is not markers:
+            # A bucket goes by its marker, so a move to another server leaves its record behind.
+            users = [f"setting {xxh3(each.encode()):x}" for each in self._settings_by_url[url]]
+            users += [
+                f"bucket {version.hex()}"
+                for name, version in markers.items()
+                if self.engine_client_of(name) is self._clients_by_url[url]
+            ]
+            self._users_by_url[url] = markers, users
+        return users
 
     def engine_client_of(self, bucket: str) -> EngineClient | None:
         """Return the client of the engine that stores a bucket, or None if the cluster does."""

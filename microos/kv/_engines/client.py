@@ -56,6 +56,7 @@ from microos.kv._engines.backend import (
     BucketMarker,
     OrderedBackend,
     UnorderedBackend,
+    VolatileName,
     missing_marker_error,
 )
 from microos.kv._engines.primaries import PrimaryCheck
@@ -408,7 +409,8 @@ class EngineClient:
         request: EngineScan = job.request
         bucket_prefix = _prefix_of(request.bucket)
         if isinstance(self.backend, OrderedBackend):
-            prefix, after = bucket_prefix + request.prefix, bucket_prefix + request.after
+            prefix = _name_type(request)(bucket_prefix + request.prefix)
+            after = bucket_prefix + request.after
             page = self.backend.list_names(prefix, after, self.page_size)
             return [name.removeprefix(bucket_prefix) for name in page]
 
@@ -475,10 +477,16 @@ def _has_one_key(request: EngineRequest) -> TypeGuard[EngineRead | EngineWrite]:
     return len(request.keys if isinstance(request, EngineRead) else request.values) == 1
 
 
+def _name_type(request: EngineRead | EngineScan) -> type[bytes]:
+    needs_replicas = request.is_durable or request.marker or request.bucket == MARKERS_BUCKET
+    return bytes if needs_replicas else VolatileName
+
+
 def _operations_of(request: EngineRead | EngineWrite, random: Random) -> Iterator[BackendOperation]:
     bucket_prefix = _prefix_of(request.bucket)
     if isinstance(request, EngineRead):
-        return (bucket_prefix + key for key in request.keys)
+        name_type = _name_type(request)
+        return (name_type(bucket_prefix + key) for key in request.keys)
     stamp = (time.time_ns() // 1000).to_bytes(8)
     options = (
         request.ttl_ms,

@@ -35,6 +35,7 @@ from microos.kv._engines.backend import (
     BackendWrite,
     BucketMarker,
     OrderedBackend,
+    VolatileName,
     missing_marker_error,
 )
 from microos.kv._engines.postgresql_connections import (
@@ -208,16 +209,28 @@ class PostgreSQLBackend(OrderedBackend):
             return {}
         array = ",".join([rf"\\x{(self._prefix + name).hex()}" for name in names.values()])
         try:
-            rows = self._query(PipelineStatement(READ, [TEXT], [f"{{{array}}}".encode()]))
+            started_at, reply = self._pool.query(
+                PipelineStatement(READ, [TEXT], [f"{{{array}}}".encode()])
+            )
         except PipelineError as error:
             return {index: _translate(error, is_write=False) for index in names}
 
         entries = {}
-        for name, version, value, counter, ttl_ms in rows:
+        for name, version, value, counter, ttl_ms in _rows_of(reply):
             expiry = min(int.from_bytes(ttl_ms or b""), EXPIRY_MAX)
             encoded = _encode_counter(counter) if value is None else value
             entries[name] = pack_entry(version, expiry=expiry, flags=0, value=encoded)
-        return {index: entries.get(self._prefix + name) for index, name in names.items()}
+        results: dict[int, BackendResult] = {
+            index: entries.get(self._prefix + name) for index, name in names.items()
+        }
+
+        # A missing standby only fails the reads of durable keys, whatever shares their batch.
+        if durable := [i for i, name in names.items() if not isinstance(name, VolatileName)]:
+            try:
+                self._pool.require_replicated(started_at)
+            except PipelineError as error:
+                results |= {index: _translate(error, is_write=False) for index in durable}
+        return results
 
     def _write(self, writes: dict[int, BackendWrite]) -> dict[int, BackendResult]:
         results: dict[int, BackendResult] = {}
@@ -288,18 +301,21 @@ class PostgreSQLBackend(OrderedBackend):
     def list_names(self, prefix: bytes, after: bytes, limit: int) -> list[bytes]:
         start = self._prefix + max(prefix, after + b"\0")
         parameters = start, _end_of(self._prefix + prefix), pack_bigint(limit)
-        return self._list(PipelineStatement(SCAN, (BYTEA, BYTEA, BIGINT), parameters))
+        statement = PipelineStatement(SCAN, (BYTEA, BYTEA, BIGINT), parameters)
+        return self._list(statement, is_durable=not isinstance(prefix, VolatileName))
 
     def list_buckets(self, limit: int) -> list[bytes]:
         prefix = self._prefix
         parameters = prefix, _end_of(prefix), pack_bigint(len(prefix)), pack_bigint(limit)
-        return self._list(
-            PipelineStatement(LIST_BUCKETS, (BYTEA, BYTEA, BIGINT, BIGINT), parameters)
-        )
+        statement = PipelineStatement(LIST_BUCKETS, (BYTEA, BYTEA, BIGINT, BIGINT), parameters)
+        return self._list(statement, is_durable=False)
 
-    def _list(self, statement: PipelineStatement) -> list[bytes]:
+    def _list(self, statement: PipelineStatement, *, is_durable: bool) -> list[bytes]:
         try:
-            return [name.removeprefix(self._prefix) for (name,) in self._query(statement)]
+            started_at, reply = self._pool.query(statement)
+            if is_durable:
+                self._pool.require_replicated(started_at)
+            return [name.removeprefix(self._prefix) for (name,) in _rows_of(reply)]
         except PipelineError as error:
             raise _translate(error, is_write=False) from None
 
@@ -324,7 +340,7 @@ class PostgreSQLBackend(OrderedBackend):
                 self._pool.close_idle()
 
     def _inspect(self, is_first: bool) -> None:
-        ((user, fsync, persistence, has_privileges),) = self._query(PipelineStatement(INSPECT))
+        ((user, fsync, persistence, has_privileges),) = self._describe_table()
         grant = f"{GRANT} {user.decode()};"
         if persistence is None:
             # If we replaced a table that has vanished, durable buckets would silently be empty.
@@ -346,6 +362,10 @@ class PostgreSQLBackend(OrderedBackend):
                 "destroy even durable keys; turn it on, or add `?durable=true` to the URL"
             )
 
+    def _describe_table(self) -> list[list[Any]]:
+        _, reply = self._pool.query(PipelineStatement(INSPECT))
+        return _rows_of(reply)
+
     def _create_table(self, grant: str) -> None:
         try:
             self._pool.transaction(
@@ -354,7 +374,7 @@ class PostgreSQLBackend(OrderedBackend):
         except PipelineError as error:
             # Of several processes that start together, all but one fail, with various errors. That
             # is so even with IF NOT EXISTS.
-            ((_, _, persistence, _),) = self._query(PipelineStatement(INSPECT))
+            ((_, _, persistence, _),) = self._describe_table()
             if persistence is not None:
                 return
             if error.code not in _NOT_ALLOWED:
@@ -376,12 +396,10 @@ class PostgreSQLBackend(OrderedBackend):
     def close(self) -> None:
         self._pool.close()
 
-    # Transactions.
 
-    def _query(self, statement: PipelineStatement) -> list[list[Any]]:
-        reply = self._pool.query(statement)
-        columns = range(reply.nfields)
-        return [[reply.get_value(row, each) for each in columns] for row in range(reply.ntuples)]
+def _rows_of(reply: PGresult) -> list[list[Any]]:
+    columns = range(reply.nfields)
+    return [[reply.get_value(row, each) for each in columns] for row in range(reply.ntuples)]
 
 
 def _result_of(write: BackendWrite, reply: PGresult) -> BackendResult:

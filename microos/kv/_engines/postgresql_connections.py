@@ -214,13 +214,16 @@ class PostgreSQLPool:
         As long as such a connection stays silent, its write is invisible, and reads can go on.
         """
 
-    def query(self, statement: PipelineStatement) -> PGresult:
-        """Run a statement that only reads, and return a reply that a failover won't take back."""
+    def query(self, statement: PipelineStatement) -> tuple[str, PGresult]:
+        """Run a statement that only reads, and return the server's start time and the reply."""
         started_at, (reply,) = self._run([statement], self._timeout / 2, is_write=False)
+        return started_at, reply
+
+    def require_replicated(self, started_at: str) -> None:
+        """Raise unless the synchronous standbys have all that the last `query` has shown."""
         self._check_stalled()
         if self._confirmation.is_needed(started_at) and self._confirm() != started_at:
             raise PipelineError("the server has changed during the read")
-        return reply
 
     def transaction(
         self, statements: list[PipelineStatement], lock_timeout: float, *, is_durable: bool = False

@@ -5,9 +5,11 @@ it says that it is outdated. But each promotion starts a timeline with a higher 
 log has the highest timeline that any node has seen, and no node uses a server with a lower one.
 
 Timelines can only be compared within one system identifier, which replicas inherit, and which a
-dump or `pg_upgrade` changes. A copy that was promoted for another purpose inherits it too, so each
-served database has a record of its own. All buckets share one, because settings come and go, and a
-bucket must not forget a failover when another setting takes it over. Backups include the records.
+dump or `pg_upgrade` changes. An operator may also split a server in two by promoting a replica, and
+then both are current, each for its part of the data. So every user of a server has a record of its
+own: a served database, a setting for buckets, and a durable bucket's data, which must not forget a
+failover when another setting takes it over. A connection has to satisfy the records of all that use
+it. Backups include the records.
 
 An engine must keep working without a quorum. A node therefore waits only briefly for the log, and
 then goes by its own copy and by what it has seen itself.
@@ -19,7 +21,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -27,6 +29,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from microos._base import limits
 from microos._base.types import SessionId
 from microos.errors import MicroosError
 from microos.raft.entry import CommandStamp
@@ -37,8 +40,13 @@ if TYPE_CHECKING:
 
 NUMBER = 18
 
-RECORDS_MAX = 1000
+RECORDS_MAX = limits.KV_DURABLE_BUCKETS_MAX + 1000
 """How many timelines are recorded. The one that has gone unchanged for longest is dropped first."""
+
+USERS_PER_COMMAND = 100
+
+FIRST_TIMELINE = 1
+"""The timeline of a server that has never been promoted, which needs no record."""
 
 LOG_WAIT = 2.0
 """The most seconds that operations wait for the log, when a process starts and after a failover."""
@@ -56,6 +64,7 @@ NO_TIMELINE = ("42501", "42883", "0A000", "55000")
 """The SQLSTATEs of a server that doesn't reveal its timeline, and so can't be checked."""
 
 _Name = Annotated[str, msgspec.Meta(max_length=512)]
+_Users = Annotated[Sequence[_Name], msgspec.Meta(max_length=USERS_PER_COMMAND)]
 _Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
@@ -70,17 +79,17 @@ class Timeline(NamedTuple):
 
 
 class RecordTimeline(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Raise the recorded timeline. A lower number has no effect."""
+    """Raise the users' recorded timelines. A lower number has no effect."""
 
-    user: _Name
+    users: _Users
     system: _Name
     number: _Number
 
 
 class ForgetTimelines(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    user: _Name
+    users: _Users
     system: _Name = ""
-    """The only system to forget, or empty for all of the user's."""
+    """The only system to forget, or empty for all of the users'."""
 
 
 class TimelinesChanged(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -103,21 +112,22 @@ class TimelineStateMachine(TypedStateMachine[_Command, TimelinesChanged, _State]
         self, command: _Command, session: SessionId, stamp: CommandStamp, events: list[object]
     ) -> TimelinesChanged:
         if isinstance(command, ForgetTimelines):
+            users = set(command.users)
             self.highest = {
                 (user, system): number
                 for (user, system), number in self.highest.items()
-                if user != command.user or command.system not in ("", system)
+                if user not in users or command.system not in ("", system)
             }
         else:
-            self.merge({(command.user, command.system): command.number})
+            self.merge({(user, command.system): command.number for user in command.users})
         return TimelinesChanged()
 
     def merge(self, timelines: Mapping[tuple[str, str], int]) -> None:
         """Raise the records to these numbers."""
-        for key, number in timelines.items():
-            if number > self.highest.get(key, 0):
-                others = [each for each in self.dump() if each[:2] != key]
-                self.load([*others, (*key, number)])
+        raised = {key: new for key, new in timelines.items() if new > self.highest.get(key, 0)}
+        if raised:
+            highest = {key: old for key, old in self.highest.items() if key not in raised} | raised
+            self.highest = dict([*highest.items()][-RECORDS_MAX:])
 
     def dump(self) -> _State:
         return [(*key, number) for key, number in self.highest.items()]
@@ -142,6 +152,19 @@ C = TypeVar("C", bound=_Closable)
 Connector = Callable[[dict[str, Any]], tuple[C, Timeline | None]]
 """Connects with the given libpq options, and returns the connection and its server's timeline."""
 
+Users = Callable[[], Sequence[str]]
+"""Lists a URL's users from any thread, and returns the same object until they change."""
+
+
+class _RecordedRange(NamedTuple):
+    """The timelines that these users have in these records."""
+
+    users: Sequence[str]
+    records: object
+    system: str
+    lowest: int
+    highest: int
+
 
 class Primaries:
     """A node's copy of the recorded timelines."""
@@ -152,27 +175,33 @@ class Primaries:
         kernel.state_machines.register(self.state_machine)
         kernel.state_machines.keep_last_known(self.state_machine)
 
-    def check_for(self, user: str, acceptance: str) -> PrimaryCheck:
-        """Return the check for the buckets or a served database. Threads: node only.
+    def check_for(self, users: str | Users, acceptance: str) -> PrimaryCheck:
+        """Return the check for one URL. Threads: node only.
 
         Args:
+            users: The name of its only user, or a function that lists them.
             acceptance: The command that calls `PrimaryCheck.accept`, for errors to recommend.
         """
-        return PrimaryCheck(self._kernel, self.state_machine, user, acceptance)
+        if isinstance(users, str):
+            names = (users,)
+            return PrimaryCheck(self._kernel, self.state_machine, lambda: names, acceptance)
+        return PrimaryCheck(self._kernel, self.state_machine, users, acceptance)
 
 
 class PrimaryCheck:
-    """Keeps one user's connections away from former primaries.
+    """Keeps one URL's connections away from former primaries.
 
     Its synchronous methods are for worker threads, because they may block.
     """
 
     def __init__(
-        self, kernel: Kernel, record: TimelineStateMachine, user: str, acceptance: str
+        self, kernel: Kernel, record: TimelineStateMachine, users: Users, acceptance: str
     ) -> None:
         self._kernel = kernel
         self._record = record
-        self._user = user
+        self._users = users
+        self._range = _RecordedRange((), None, "", 0, 0)
+        """The last result of `_recorded`, since a URL may have thousands of users."""
         self._acceptance = acceptance
         self._next_survey = -inf
         self.is_refusing = False
@@ -234,15 +263,15 @@ class PrimaryCheck:
         """Raise `FormerPrimaryError` if a later timeline is known.
 
         Call this whenever a pool lends a connection, because another node may have found one. It
-        usually takes two lookups.
+        usually takes a few lookups.
         """
         if timeline is None:
             return
         system, number = timeline
-        if not self._has_read_log or number > self._recorded(system):
+        if not self._has_read_log or number > self._recorded(system).lowest:
             self._report(timeline)
         # `_sync` removes a number only after our copy of the log has it, hence this order.
-        highest = max(self._unrecorded.get(system, 0), self._recorded(system))
+        highest = max(self._unrecorded.get(system, 0), self._recorded(system).highest)
         if number < highest:
             self._refused_system = system
             raise FormerPrimaryError(
@@ -251,14 +280,24 @@ class PrimaryCheck:
                 f"you have restored it on purpose, accept its data with `{self._acceptance}`"
             )
 
-    def _recorded(self, system: str) -> int:
-        return self._record.highest.get((self._user, system), 0)
+    def _recorded(self, system: str) -> _RecordedRange:
+        users, records, last = self._users(), self._record.highest, self._range
+        if last.users is not users or last.records is not records or last.system != system:
+            numbers = [records.get((user, system), FIRST_TIMELINE) for user in users]
+            last = self._range = _RecordedRange(users, records, system, min(numbers), max(numbers))
+        return last
+
+    def _users_below(self, timeline: Timeline) -> list[str]:
+        records, (system, number) = self._record.highest, timeline
+        return [
+            user for user in self._users() if records.get((user, system), FIRST_TIMELINE) < number
+        ]
 
     def _report(self, timeline: Timeline) -> None:
         """Record a timeline before it is used, or a crash could leave no trace of its writes."""
         system, number = timeline
         with self._lock:
-            if number > max(self._unrecorded.get(system, 0), self._recorded(system)):
+            if number > max(self._unrecorded.get(system, 0), self._recorded(system).lowest):
                 self._unrecorded[system] = number
             if not self._is_started:  # The first health check precedes the log, and reads no data.
                 return
@@ -278,8 +317,8 @@ class PrimaryCheck:
             try:
                 await log.wait_joined(clock.now() + LOG_WAIT)
                 for system, number in seen.items():
-                    if number > self._recorded(system):
-                        command = RecordTimeline(self._user, system, number)
+                    for users in _batches(self._users_below(Timeline(system, number))):
+                        command = RecordTimeline(users, system, number)
                         await log.execute(TimelineStateMachine, command, timeout=LOG_WAIT)
                 await log.barrier(timeout=LOG_WAIT)
             except MicroosError:
@@ -296,11 +335,17 @@ class PrimaryCheck:
         """Forget the timelines, so that a restored server can be used. Threads: node only."""
         log = self._kernel.log
         await log.wait_joined(self._kernel.runtime.clock.now() + wait)
-        # The user's other servers may have former primaries too, which nobody has accepted.
-        command = ForgetTimelines(self._user, self._refused_system if self.is_refusing else "")
-        await log.execute(TimelineStateMachine, command, timeout=wait)
+        # The users' other servers may have former primaries too, which nobody has accepted.
+        system = self._refused_system if self.is_refusing else ""
+        for users in _batches(self._users()):
+            await log.execute(TimelineStateMachine, ForgetTimelines(users, system), timeout=wait)
         await log.barrier(timeout=wait)
         self._next_survey = -inf
+
+
+def _batches(users: Sequence[str]) -> list[Sequence[str]]:
+    starts = range(0, len(users), USERS_PER_COMMAND)
+    return [users[start : start + USERS_PER_COMMAND] for start in starts]
 
 
 def _each_host(options: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -17,7 +17,7 @@ from microos.db import _service as service
 from microos.db._sql import SQLBackend
 from microos.errors import RejectedError, UnavailableError
 from tests.support.processes import eventually
-from tests.support.servers.databases import running, running_standby
+from tests.support.servers.databases import running, running_pgbouncer, running_standby
 from tests.support.servers.tcp_proxy import TcpProxy
 from tests.support.shared_database import cursor_of
 
@@ -165,6 +165,42 @@ async def test_a_former_primary_is_used_only_once_accepted(monkeypatch: pytest.M
             await node.db.deregister("shop")
             await becomes("passing")
             assert await value_of(stock) == 3
+
+
+@pytest.mark.srv
+@pytest.mark.parametrize("first", ["read", "count", "put"])
+async def test_a_former_primary_behind_a_pooler_is_noticed_at_once(
+    monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    monkeypatch.setattr(service, "CHECK_INTERVAL", 3600.0)
+
+    def switch(port: int) -> None:
+        proxy.stop()  # The pooler's own clients stay connected.
+        proxy.server = port
+        proxy.start()
+        eventually(lambda: execute(pooler.url, "SHOW port")[0][0] == str(port), "it has switched")
+
+    with running("postgresql") as old, running_standby(old) as new, ExitStack() as stack:
+        proxy = TcpProxy(port_of(old.url))
+        stack.callback(proxy.stop)
+        url = old.url.replace(f":{port_of(old.url)}/", f":{proxy.port}/")
+        pooler = stack.enter_context(running_pgbouncer(url, "server_login_retry = 0"))
+        standby = f"{new.url}?target_session_attrs=any"
+        async with serving(pooler.url) as (_, stock):
+            await stock.put("book", 3)
+            ((written,),) = execute(old.url, "SELECT pg_current_wal_lsn()")
+            has_it = f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{written}'"
+            eventually(lambda: execute(standby, has_it), "the standby has caught up")
+            execute(standby, "SELECT pg_promote()")
+            switch(port_of(new.url))
+            await stock.put("book", 2)
+
+            switch(port_of(old.url))
+            arguments = {"read": ["book"], "count": [], "put": ["book", 1]}[first]
+            with pytest.raises(UnavailableError, match="former primary"):
+                await getattr(stock, first)(*arguments)
+            switch(port_of(new.url))
+            assert await value_of(stock) == 2
 
 
 @pytest.mark.srv

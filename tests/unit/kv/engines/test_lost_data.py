@@ -246,6 +246,59 @@ async def test_a_failover_is_remembered_across_settings_and_backups(tmp_path: Pa
             await assert_former(node)
 
 
+@pytest.mark.parametrize("promoted", ["*", "orders"])
+async def test_a_server_can_be_split_by_promoting_a_replica(tmp_path: Path, promoted: str) -> None:
+    async def count(node: microos.Node) -> list[int]:
+        names = ("stock", "orders")
+        return [await node.kv.bucket(name, int, durable=True).incr("n") for name in names]
+
+    with primary_and_standby() as (old, new):
+        async with opened({"backend": old.url}, data_dir=tmp_path) as node:
+            assert await count(node) == [1, 1]
+        await promote(old, new)
+        other = "stock" if promoted == "*" else "*"
+        split = {"backends": {promoted: new.url, other: old.url}}
+        for expected in (2, 3, 4):
+            async with opened(split, data_dir=tmp_path) as node:
+                assert await count(node) == [expected] * 2
+
+        # The original's copy of the orders is outdated, until an operator says otherwise.
+        back = {"backends": {"orders": old.url, "stock": old.url, "sessions": new.url}}
+        async with opened(back, data_dir=tmp_path) as node:
+            with pytest.raises(UnavailableError, match=r"former primary.*--discard"):
+                await count(node)
+            await admin(node, "kv.move", bucket="orders", destination="engine", discard=True)
+        async with opened(back, data_dir=tmp_path) as node:
+            await node.kv.bucket("sessions", int).put("a", 1)
+            assert await count(node) == [5, 2]
+
+
+async def test_a_node_that_starts_without_the_standby_only_refuses_durable_reads(
+    tmp_path: Path,
+) -> None:
+    with primary_and_standby() as (primary, standby):
+        engine = {"backend": primary.url, "timeout": 2.0}
+        async with opened(engine, data_dir=tmp_path) as node:
+            await stock(node).put("book", 1)
+            await node.kv.bucket("sessions", int).put("a", 1)
+        standby.stop()
+        sql(primary.url, "ALTER SYSTEM SET synchronous_standby_names = '*'")
+        sql(primary.url, "SELECT pg_reload_conf()")
+        await until(lambda: sql(primary.url, "SHOW synchronous_standby_names"))
+        primary.stop()
+        primary.start()
+
+        async with opened(engine, data_dir=tmp_path) as node:
+            sessions = node.kv.bucket("sessions", int)
+            for durable in (True, False):
+                assert await sessions.get("a") == 1
+                assert await sessions.list_keys() == ["a"]
+                with pytest.raises(UnavailableError, match="synchronous_standby_names"):
+                    await stock(node, durable).get("book", timeout=PATIENCE)
+                with pytest.raises(UnavailableError, match="synchronous_standby_names"):
+                    await stock(node, durable).list_keys(timeout=PATIENCE)
+
+
 async def test_no_handle_writes_to_a_durable_bucket_without_the_synchronous_standby() -> None:
     with primary_and_standby() as (primary, standby):
         sql(primary.url, "ALTER SYSTEM SET synchronous_commit = 'local'")
