@@ -58,8 +58,8 @@ WAIT_EVEN_IF_UNCHANGED = f"SELECT {commits.WRITE_TO_LOG} WHERE txid_current_if_a
 standbys lack, and must not succeed before they have that one.
 """
 
-REQUIRE_TIMELINE = f"SELECT 1 / ({TIMELINE_NUMBER} = $1)::int"
-"""Fails if a pooler has put another server behind the connection, which we haven't checked."""
+CONFIGURE_ON_TIMELINE = f"{CONFIGURE}, 1 / ({TIMELINE_NUMBER} = $4)::int"
+"""Also fails if a pooler has put another server behind the connection, which we haven't checked."""
 
 # The OIDs of the parameters' types, from `pg_type`.
 BOOL, BYTEA, BIGINT, TEXT = 16, 17, 20, 25
@@ -277,13 +277,16 @@ class PostgreSQLPool:
     ) -> tuple[str, list[PGresult]]:
         """Run a transaction, and return the server's start time and the replies to `statements`."""
         timeouts = [pack_bigint(ceil(each * 1000)) for each in (lock_timeout, self._timeout)]
-        opening = [
-            PipelineStatement(f"BEGIN {commits.ISOLATION}"),
-            PipelineStatement(CONFIGURE, (BIGINT, BIGINT, BOOL), [*timeouts, bytes([is_durable])]),
-        ]
+        text, types, values = CONFIGURE, [BIGINT, BIGINT, BOOL], [*timeouts, bytes([is_durable])]
         connection = self._acquire()
         if timeline := connection.timeline:
-            opening.append(PipelineStatement(REQUIRE_TIMELINE, [TEXT], [b"%08X" % timeline.number]))
+            text = CONFIGURE_ON_TIMELINE
+            types.append(TEXT)
+            values.append(b"%08X" % timeline.number)
+        opening = [
+            PipelineStatement(f"BEGIN {commits.ISOLATION}"),
+            PipelineStatement(text, types, values),
+        ]
         pipeline = [*opening, *statements, *closing, PipelineStatement("COMMIT")]
         start, end, commit = len(opening), len(opening) + len(statements), len(pipeline) - 1
 

@@ -17,8 +17,10 @@ import microos
 import microos.blocking
 from microos.errors import UnavailableError, UncertainError
 from tests.support.app import PATIENCE, SETTINGS
+from tests.support.processes import eventually
 from tests.support.servers.caches import connect, private, running_cache, running_redis_cluster
-from tests.support.servers.databases import Server, running, running_standby
+from tests.support.servers.databases import Server, running, running_pgbouncer, running_standby
+from tests.support.servers.tcp_proxy import TcpProxy
 from tests.unit.kv.engines.nodes import STOCK, admin, assert_refuses, opened, stock, until
 
 pytestmark = pytest.mark.srv
@@ -244,6 +246,29 @@ async def test_a_failover_is_remembered_across_settings_and_backups(tmp_path: Pa
         async with opened({"backend": old.url}, data_dir=tmp_path / "second") as node:
             await node.restore(after)
             await assert_former(node)
+
+
+async def test_only_the_current_primary_answers_behind_a_pooler() -> None:
+    def switch(server: Server) -> None:
+        proxy.stop()  # The pooler's own clients stay connected.
+        proxy.server = urlsplit(server.url).port or 0
+        proxy.start()
+        eventually(lambda: sql(pooler.url, "SHOW port") == str(proxy.server), "it has switched")
+
+    with primary_and_standby() as (old, new), ExitStack() as stack:
+        proxy = TcpProxy(urlsplit(old.url).port or 0)
+        stack.callback(proxy.stop)
+        url = old.url.replace(f":{proxy.server}/", f":{proxy.port}/")
+        pooler = stack.enter_context(running_pgbouncer(url, "server_login_retry = 0"))
+        async with opened({"backend": pooler.url}) as node:
+            await stock(node).put("book", 100)
+            switch(new)
+            await assert_refuses(stock(node), "primary|read-only|standby")
+            await promote(old, new)
+            switch(new)
+            assert await stock(node).incr("book", -60) == 40
+            switch(old)
+            await assert_refuses(stock(node), "primary")
 
 
 @pytest.mark.parametrize("promoted", ["*", "orders"])
