@@ -196,9 +196,9 @@ async def test_a_former_primary_behind_a_pooler_is_noticed_at_once(
             await stock.put("book", 2)
 
             switch(port_of(old.url))
-            arguments = {"read": ["book"], "count": [], "put": ["book", 1]}[first]
+            arguments: dict[str, list[object]] = {"read": ["book"], "count": [], "put": ["book", 1]}
             with pytest.raises(UnavailableError, match="former primary"):
-                await getattr(stock, first)(*arguments)
+                await getattr(stock, first)(*arguments[first])
             switch(port_of(new.url))
             assert await value_of(stock) == 2
 

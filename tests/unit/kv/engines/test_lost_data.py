@@ -263,12 +263,15 @@ async def test_only_the_current_primary_answers_behind_a_pooler() -> None:
         async with opened({"backend": pooler.url}) as node:
             await stock(node).put("book", 100)
             switch(new)
-            await assert_refuses(stock(node), "primary|read-only|standby")
+            with pytest.raises(UnavailableError, match=r"primary|read-only"):
+                await stock(node).get("book")
             await promote(old, new)
             switch(new)
             assert await stock(node).incr("book", -60) == 40
             switch(old)
-            await assert_refuses(stock(node), "primary")
+            for operation in (stock(node).incr, stock(node).get):
+                with pytest.raises(UnavailableError, match="primary"):
+                    await operation("book")
 
 
 @pytest.mark.parametrize("promoted", ["*", "orders"])
