@@ -3,10 +3,11 @@
 A developer's shell exports MICROOS_DATA_DIR, and the project has a `microos.toml`, so a test that
 starts the application would join the development server, or production, or overwrite its keys on an
 external engine. In a process that is running tests, a setting that leads to a cluster or an engine
-is therefore ignored if its value was inherited. Under pytest, that includes the variables that were
-set on import, as `load_dotenv` does. Whatever a test or fixture sets up itself still applies:
-arguments, variables, files and subprocesses. A node that is left without a data directory accepts
-tasks and other durable work all the same, unless `kv.require_data_dir` is set.
+is therefore ignored if its value was inherited. That includes what the project's `.env` file says,
+whenever it is loaded, and under pytest, any variable that was set on import. Whatever a test or
+fixture sets up itself still applies: arguments, variables, files and subprocesses. A node that is
+left without a data directory accepts tasks and other durable work all the same, unless
+`kv.require_data_dir` is set.
 
 The environment is left as it is, and so are the servers that a test starts as subprocesses.
 """
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from microos._base.process import platform
+from microos._base.process.env_file import parse_env_file
 from microos._base.process.test_runs import RunOrigin, current_test_run
 from microos._base.python.fields import (
     FieldValidationError,
@@ -108,9 +110,8 @@ def is_part_of(run: RunOrigin, pid: int) -> bool:
 def _values_at_start(run: RunOrigin) -> list[tuple[str, Any]]:
     """Return the relevant settings with which this process was started, from each source."""
     errors: list[str] = []  # `Settings.load` reports them.
-    sources = [
-        read_environment(each, _TYPES) for each in (run.environment, run.imported_environment)
-    ]
+    environments = (run.environment, run.imported_environment, *_env_files(run))
+    sources = [read_environment(each, _TYPES) for each in environments]
     if os.path.isfile(DEFAULT_FILE) and DEFAULT_FILE.stat().st_mtime < run.time:
         sources.append(read_file(None, errors))
     values = []
@@ -121,6 +122,22 @@ def _values_at_start(run: RunOrigin) -> list[tuple[str, Any]]:
             with suppress(FieldValidationError):
                 values.append((name, convert_field(name, _TYPES[name], source[name])))
     return values
+
+
+def _env_files(run: RunOrigin) -> list[dict[str, str]]:
+    """Return the variables of each `.env` file that the run has found in or above its directory.
+
+    A fixture that creates the application may load such a file, which looks just as if it had set
+    the variables itself. Only their values tell the two apart.
+    """
+    start = Path(run.directory)
+    files = []
+    for path in (directory / ".env" for directory in (start, *start.parents)):
+        with suppress(OSError):
+            # It may also be a virtual environment, or a pipe that would block us.
+            if path.is_file() and path.stat().st_mtime < run.time:
+                files.append(parse_env_file(path.read_text("utf-8-sig", "replace"), os.environ))
+    return files
 
 
 def _users_of(directory: Path) -> set[int]:

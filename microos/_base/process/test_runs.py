@@ -16,8 +16,12 @@ from typing import NamedTuple
 class RunOrigin(NamedTuple):
     """How a process started, as of importing microos. pytest does that before any conftest."""
 
+    id: str
+    """Eight random hexadecimal digits."""
     pid: int
     time: float
+    directory: str
+    """The working directory, or an empty string if it had been deleted."""
     environment: dict[str, str]
     imported_environment: dict[str, str]
     """The variables once the tests, and with them the application, have been imported."""
@@ -27,7 +31,16 @@ def _variables() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name.startswith("MICROOS_")}
 
 
-_OWN_ORIGIN = RunOrigin(os.getpid(), time.time(), _variables(), {})
+def _working_directory() -> str:
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""
+
+
+_OWN_ORIGIN = RunOrigin(
+    os.urandom(4).hex(), os.getpid(), time.time(), _working_directory(), _variables(), {}
+)
 
 _joined: list[RunOrigin] = []
 """Holds the parent's test run, in a task's child process."""

@@ -12,6 +12,7 @@ import pytest
 
 import microos
 from microos._base.process import test_runs
+from microos._base.process.env_file import parse_env_file
 from microos._hosting.isolation import without_application
 from tests.support.processes import TIMEOUT
 
@@ -49,6 +50,37 @@ def test_they_are_ignored():
 def test_its_own_variable_applies(monkeypatch):
     monkeypatch.setenv("MICROOS_KV__BACKEND", "{OWN}")
     assert without_application(microos.Settings.load()).kv.backend == "{OWN}"
+"""
+
+ENV_FILE = f"""
+STORE=127.0.0.1:1
+export MICROOS_KV__BACKEND="redis://${{STORE}}/0"
+MICROOS_EVENT__BACKEND = {KAFKA}  # The live one.
+MICROOS_SEEDS='127.0.0.1:1'
+"""
+
+LOADS_THE_FILE_LATE = f"""
+import os
+import tempfile
+import unittest
+import microos
+from microos._hosting.isolation import without_application
+
+class Shop(unittest.TestCase):
+    def setUp(self):
+        os.environ["MICROOS_KV__BACKEND"] = "{LIVE}"
+        os.environ["MICROOS_EVENT__BACKEND"] = "{KAFKA}"
+        os.environ["MICROOS_SEEDS"] = "127.0.0.1:1"
+        self.addCleanup(os.chdir, os.getcwd())
+        os.chdir(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def test_its_values_are_ignored(self):
+        settings = without_application(microos.Settings.load())
+        assert (settings.kv.backend, settings.event.backend, settings.seeds) == ("", "", ())
+
+    def test_another_value_applies(self):
+        os.environ["MICROOS_KV__BACKEND"] = "{OWN}"
+        assert without_application(microos.Settings.load()).kv.backend == "{OWN}"
 """
 
 
@@ -116,3 +148,34 @@ def test_variables_that_are_set_on_import_count_as_inherited(tmp_path: Path) -> 
     )
 
     assert "2 passed" in result.stdout, result.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runner", ["pytest", "unittest"])
+def test_the_env_file_counts_as_inherited_whenever_it_is_loaded(
+    tmp_path: Path, runner: str
+) -> None:
+    (tmp_path / ".env").write_text(ENV_FILE)
+    folder = tmp_path / "shop"
+    (folder / ".env").mkdir(parents=True)  # A virtual environment.
+    (folder / "test_shop.py").write_text(LOADS_THE_FILE_LATE)
+
+    command = [sys.executable, "-m", runner, "test_shop.py"]
+    result = subprocess.run(
+        command, cwd=folder, capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
+
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("A=redis://:p#w$d@host # comment", "redis://:p#w$d@host"),
+        ('A="x # \\"y\\"" # "comment"', 'x # "y"'),
+        ("A=1\r\n# A=2\r\nnonsense", "1"),
+        ("B=file\nC=file\nA=${B}/${C}/${D:-default}/${E}", "shell/file/default/"),
+    ],
+)
+def test_an_env_file_is_read_as_its_loaders_read_it(text: str, value: str) -> None:
+    assert parse_env_file(text, {"B": "shell"})["A"] == value
