@@ -91,12 +91,16 @@ class Database:
 
     Args:
         wall: Returns the current Unix time.
+        test_run: `Runtime.test_run`, which marks the outbox's rows.
     """
 
-    def __init__(self, name: str, backend: DatabaseBackend, wall: Callable[[], float]) -> None:
+    def __init__(
+        self, name: str, backend: DatabaseBackend, wall: Callable[[], float], test_run: str = ""
+    ) -> None:
         self.name = name
         self.backend = backend
         self._wall = wall
+        self._test_run = test_run
         self._read_many: Any = getattr(backend, "read_many", None)
         self.has_batches = self._read_many is not None and (
             backend.has_transactions or hasattr(backend, "write_each")
@@ -346,7 +350,7 @@ class Database:
         row = StoredRow(request.id, new_version, created, expires, request.data)
         return [
             RowWrite(table, row, values, version=stored_version),
-            *outbox.writes(table, row, request.events),
+            *outbox.writes(table, row, request.events, self._test_run),
         ]
 
     def delete(self, schema: TableDefinition, id: str, version: int | None) -> None:

@@ -331,7 +331,8 @@ class Databases(Handle):
         cluster, and it never alters your tables. Cancelling it has no side effects.
 
         Any process can add rows, but only the cluster that owns the table relays them. The first
-        application with data directories becomes the owner, and `microos db adopt` changes that.
+        application that has or waives data directories becomes the owner, and `microos db adopt`
+        changes that. A test only relays its own rows, from a table that has no owner.
 
         Args:
             sqlalchemy_engine: Your `Engine` or `AsyncEngine`, or its URL. microos opens three
@@ -374,7 +375,7 @@ class Databases(Handle):
             kernel.tasks.spawn(store.close)
             return self._outboxes[store.name]
 
-        outbox = Outbox(self._events, self._tasks, table, kernel.runtime.entropy)
+        outbox = Outbox(self._events, self._tasks, table)
         self._outboxes[store.name] = outbox
         self._tasks.outboxes.add(WaitingTasks(store, self._tasks))
         self._close_with_node(store)

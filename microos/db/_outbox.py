@@ -202,12 +202,15 @@ class _Owner(msgspec.Struct, frozen=True):
     id: str
 
 
-def writes(table: str, row: StoredRow, events: Sequence[EventRecord]) -> Iterator[RowWrite]:
+def writes(
+    table: str, row: StoredRow, events: Sequence[EventRecord], test_run: str
+) -> Iterator[RowWrite]:
     """Yield the outbox writes to commit together with a record."""
+    suffix = test_run and f"-{test_run}"  # A test knows its own rows by this.
     record_hash = u64(f"{table}/{row.id}".encode())
     for number, event in enumerate(events):
         # Row IDs sort in version order and double as event IDs, so they must never be reused.
-        id = f"{row.version:016x}-{record_hash:016x}-{number}"
+        id = f"{row.version:016x}-{record_hash:016x}-{number}{suffix}"
         topic = ServedOutbox.topic_value(event.topic)
         data = msgspec.json.encode(_StoredEvent(topic, encode(event))).decode()
         stored = StoredRow(id, row.version, row.version, NEVER, data)
@@ -252,15 +255,6 @@ class ServedOutbox:
 
         await self._use(write)
 
-    async def clear_owner(self) -> None:
-        """See `OwnerRecord`."""
-
-        def clear(database: Any) -> None:
-            while (row := database.catalog.read(OWNER_ROW)) is not None:
-                database.catalog.delete(row)
-
-        await self._use(clear)
-
     @staticmethod
     def topic_value(topic: str) -> str:
         """See `OutboxStore`."""
@@ -281,7 +275,7 @@ class ServedOutbox:
         """See `OutboxStore`."""
         conditions = tuple(FieldCondition("topic", "ne", topic) for topic in skipped)
         query = RowQuery(now=0, conditions=conditions, limit=limits.DB_PAGE_MAX)
-        rows = await self._use(lambda database: database.select(SCHEMA, query))
+        rows = await self._use(partial(self._select, query))
         if rows:
             await self._ownership.require()
         oldest = []
@@ -292,6 +286,15 @@ class ServedOutbox:
                 event = _StoredEvent(topic="", record=b"")  # The relay reports it as malformed.
             oldest.append(OutboxRow(row.id, event.topic, event.record))
         return oldest
+
+    def _select(self, query: RowQuery, database: Any) -> list[StoredRow]:
+        """Return the first page with rows that we may see. Only a test ever skips any."""
+        while True:
+            page = database.select(SCHEMA, query)
+            rows = [row for row in page if row.id.endswith(self._ownership.id_suffix)]
+            if rows or len(page) < query.limit:
+                return rows
+            query = replace(query, after=(None, page[-1].id))
 
     async def remove(self, rows: Sequence[OutboxRow]) -> None:
         """See `OutboxStore`."""

@@ -12,6 +12,9 @@ since its writer may have been unable to replace the view.
 
 Every user must be able to read the owner, or one would claim a table that is taken. MySQL doesn't
 even tell a user with grants for single tables whether a view exists, so there we only use the row.
+
+So the view can't replace the row. Nor can the row replace the view, without breaking every program
+on PostgreSQL or SQLite that counts the waiting rows.
 """
 
 from __future__ import annotations
@@ -78,16 +81,6 @@ def write_owner(
         is_settled = owner == cluster_id if replaces else bool(owner)
         if not is_settled:
             raise
-
-
-def clear_owner(connections: SQLConnections, table: sa.Table) -> None:
-    """See `OwnerRecord`. This blocks, and raises the driver's exceptions."""
-    with connections.transaction() as connection:
-        connection.execute(table.delete().where(table.c.position == OWNER_POSITION))
-        if connection.dialect.name in WITH_VIEW:
-            view, owner = _read_view(table, connection)
-            if owner:
-                connection.exec_driver_sql(f"DROP VIEW IF EXISTS {view}")
 
 
 def _write(table: sa.Table, connection: sa.Connection, cluster_id: str, *, replaces: bool) -> None:

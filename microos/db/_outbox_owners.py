@@ -8,18 +8,25 @@ owner, which relays all of its rows, whoever wrote them.
 |---|---|---|
 | this cluster | any | relays |
 | another cluster | any | leaves the table alone, until `microos db adopt` |
-| none | a script's (`db/_application.py`) | leaves the table alone |
-| none | a test's, with durable voters | relays, but claims nothing |
-| none | an application with durable voters | claims the table, and relays |
-| none | an application that has waived data directories | relays, but claims nothing |
-| none | any other application | leaves the table alone |
+| none | a test's | relays only the rows that its test run wrote, and claims nothing |
+| none | an application's, with a lasting ID | claims the table, and relays |
+| none | any other, such as a script's (`db/_application.py`) | leaves the table alone |
 
-A cluster without data directories has another ID at each start, and so does a test's with temporary
-ones, so a claim would lock out its own successor. A restore and a quorum recovery keep a cluster's
-ID, whereas a new cluster has its own, whatever backup it restores.
+A cluster with durable voters keeps its ID, also through a restore or a quorum recovery, whereas a
+new cluster has its own, whatever backup it restores. One without data directories has another ID at
+each start, so a claim would lock out its own successor. If it has waived them, its lasting ID is
+therefore derived from its label, and it shares the table with any cluster of that kind and label.
+
+A table without an owner may be a test's own, or that of an application which still runs 0.7, and
+nothing in the database tells them apart. So the ID of a test run ends the IDs of the rows that it
+writes, and the run sees no others.
 
 A relay checks the owner after it has read rows, and again before it changes them. So it never takes
 a row that was committed after an adoption. Both clusters may get the page that was under way.
+
+The owner must travel with the rows, and no one place exists in every database. A served database
+has our catalog (`db/_outbox.py`), but may know no SQL. An application's own database has no table
+of ours other than the outbox (`db/_outbox_owner_view.py`).
 """
 
 from __future__ import annotations
@@ -30,6 +37,7 @@ from typing import NamedTuple, Protocol
 import trio
 
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.calls.broadcast import ClusterQuery
 from microos._kernel.calls.incoming import IncomingCall
@@ -59,9 +67,6 @@ class OwnerRecord(Protocol):
 
     async def write_owner(self, cluster_id: str, *, replaces: bool) -> None:
         """Record the owner. Unless `replaces` is true, an existing one stays."""
-
-    async def clear_owner(self) -> None:
-        """Leave the table without an owner."""
 
 
 class OutboxProblem(NamedTuple):
@@ -116,8 +121,6 @@ class OutboxOwners:
     async def adopt(self, name: str, timeout: float) -> None:
         """Make this cluster the owner of a table, through the nodes that have opened it.
 
-        A cluster that has waived data directories clears the owner instead, as its ID won't last.
-
         Raises:
             RejectedError: If no node has opened the table, or the voters have no data directories.
             UncertainError: If no node has confirmed the adoption.
@@ -145,10 +148,7 @@ class OutboxOwners:
             return encode(None)
         try:
             cluster_id = await self.cluster_id()
-            if self.kernel.log.has_durable_voters():
-                await record.write_owner(cluster_id, replaces=True)
-            else:
-                await record.clear_owner()
+            await record.write_owner(self.lasting_id() or cluster_id, replaces=True)
         except MicroosError as error:
             return encode(str(error))
         return encode("")
@@ -159,6 +159,17 @@ class OutboxOwners:
         if not kernel.local.cluster_id:
             await kernel.log.barrier(timeout=TIMEOUT)
         return kernel.local.cluster_id.hex()
+
+    def lasting_id(self) -> str:
+        """Return the ID that this cluster will still have after a restart, or an empty string."""
+        kernel = self.kernel
+        if kernel.runtime.test_run:
+            return ""  # It waives data directories too, and may have the application's label.
+        if kernel.log.has_durable_voters():
+            return kernel.local.cluster_id.hex()
+        if kernel.log.has_waived_data_dirs():
+            return f"{xxh3(kernel.local.settings.cluster.encode()):016x}"
+        return ""
 
 
 class OutboxOwnership:
@@ -172,6 +183,8 @@ class OutboxOwnership:
     def __init__(self, owners: OutboxOwners, record: OwnerRecord, name: str, table: str) -> None:
         self.is_in_memory = False
         """Whether the rows end with this process in any case, so that any cluster may have them."""
+        self.id_suffix = owners.kernel.runtime.test_run
+        """What the ID of a row must end with for this cluster to see it, as of the last check."""
         self._owners = owners
         self._record = record
         self._name = name
@@ -216,39 +229,46 @@ class OutboxOwnership:
 
     async def _check(self) -> OutboxProblem | None:
         """Apply the table in the module's docstring."""
-        log = self._owners.kernel.log
-        cluster_id = await self._owners.cluster_id()
+        owners = self._owners
+        test_run = owners.kernel.runtime.test_run
+        cluster_id = await owners.cluster_id()
         owner = await self._record.read_owner()
-        if not owner:
-            if not (self.is_in_memory or await self._owners.application.search()):
-                return OutboxProblem(
-                    "this process provides no services and hasn't joined the application's cluster",
-                    "set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your application; "
-                    "if this is the application, open its node with a Service, or give its web "
-                    "server a MICROOS_DATA_DIR",
-                )
-            if not log.has_durable_voters():
-                if self.is_in_memory or log.accepts_durable_writes():
-                    return None
-                return OutboxProblem(
-                    "too few of this cluster's voters are known to have a data directory",
-                    "give them one with MICROOS_DATA_DIR, or accept that a restart loses events "
-                    "and tasks by setting `kv.require_data_dir` to false",
-                )
-            if self._owners.kernel.runtime.is_test:
-                return None
-            # Another cluster may be claiming the table too, so see who has won.
-            await self._record.write_owner(cluster_id, replaces=False)
-            owner = await self._record.read_owner()
+        # A test's cluster is the owner if a server that the test has started is a member.
+        self.id_suffix = "" if owner == cluster_id else test_run
         if owner == cluster_id:
             return None
-        reason = f"it belongs to another cluster, with the ID {owner}"
-        if self._owners.kernel.runtime.is_test:
+        if owner and test_run:
             return OutboxProblem(
-                reason, "give this test a database of its own, or that cluster will get its rows"
+                f"it belongs to another cluster, with the ID {owner}",
+                "give this test a database of its own, or that cluster will get its rows",
             )
+
+        # This also applies if the table has an owner, whose label and waiver a script may share.
+        if not (self.is_in_memory or await owners.application.search()):
+            return OutboxProblem(
+                "this process provides no services and hasn't joined the application's cluster",
+                "set MICROOS_DATA_DIR, MICROOS_NODE or MICROOS_SEEDS as for your application; "
+                "if this is the application, open its node with a Service, or give its web "
+                "server a MICROOS_DATA_DIR",
+            )
+
+        lasting_id = owners.lasting_id()
+        if not owner and lasting_id:
+            # Another cluster may be claiming the table too, so see who has won.
+            await self._record.write_owner(lasting_id, replaces=False)
+            owner = await self._record.read_owner()
+        if not owner:
+            if self.is_in_memory or (test_run and owners.kernel.log.accepts_durable_writes()):
+                return None
+            return OutboxProblem(
+                "too few of this cluster's voters are known to have a data directory",
+                "give them one with MICROOS_DATA_DIR, or accept that a restart loses events "
+                "and tasks by setting `kv.require_data_dir` to false",
+            )
+        if owner in (cluster_id, lasting_id):
+            return None
         return OutboxProblem(
-            reason,
+            f"it belongs to another cluster, with the ID {owner}",
             "check this process's database URL and data directory; if this cluster replaces the "
             "other one, or the database is a copy whose waiting rows should take effect here, run "
             f"`microos db adopt {self._name}`",

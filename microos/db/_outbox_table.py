@@ -188,10 +188,6 @@ class ApplicationOutbox:
         write = partial(owner_view.write_owner, self._connections, self._table)
         await self._run(partial(write, cluster_id, replaces=replaces))
 
-    async def clear_owner(self) -> None:
-        """See `OwnerRecord`."""
-        await self._run(partial(owner_view.clear_owner, self._connections, self._table))
-
     async def verify(self) -> None:
         """Raise if the database responds, but the table's rows can't be read and deleted."""
         # The engine monitor reports an outage, and the relay waits for its end.
@@ -254,10 +250,19 @@ class ApplicationOutbox:
         """Start closing the connections, without waiting for that."""
         run_unattended(self._connections.close)
 
+    def _is_visible(self) -> list[sa.ColumnElement[bool]]:
+        """Return the conditions that hide everyone else's rows from a test."""
+        suffix = self.ownership.id_suffix
+        if not suffix:
+            return []
+        # Unlike LIKE, this works in every collation.
+        id = self._table.c.id
+        return [sa.func.substr(id, sa.func.length(id) - (len(suffix) - 1)) == suffix]
+
     def _select(self, skipped: Collection[str], limit: int) -> list[OutboxRow]:
         columns = self._table.c
         query = sa.select(columns.id, columns.topic, columns.record, columns.position)
-        query = query.where(sa.text(IS_EVENT))
+        query = query.where(sa.text(IS_EVENT), *self._is_visible())
         if skipped:
             query = query.where(columns.topic.not_in([int(topic) for topic in skipped]))
         query = query.order_by(columns.position)
@@ -270,7 +275,7 @@ class ApplicationOutbox:
 
     def _task_query(self, *selected: Any) -> Any:
         columns = self._table.c
-        query = sa.select(*selected).where(sa.text(IS_TASK))
+        query = sa.select(*selected).where(sa.text(IS_TASK), *self._is_visible())
         return query.order_by(columns.topic, columns.position)
 
     def _select_bands(self) -> list[int]:
@@ -316,7 +321,7 @@ class ApplicationOutbox:
                 query = sa.select(columns.id, columns.topic, columns.position)
                 query = query.where(sa.text(condition))
                 for id, topic, position in connection.execute(query, execution_options=UNCACHED):
-                    if topic in topics:
+                    if topic in topics and id.endswith(self.ownership.id_suffix):
                         rows.append(OutboxRow(id, str(topic), b"", position))
             rows.sort(key=lambda row: row.position)
             if count is None or not rows:

@@ -364,7 +364,7 @@ class ServedDatabase:
             backend.avoid_former_primaries(self._primary_check)
         self._url = url
         self._config_values = config_values
-        self._database = Database(self.name, backend, self._time)
+        self._database = Database(self.name, backend, self._time, self._kernel.runtime.test_run)
         self._expect_id(self._database)
         if previous is not None:
             await self._maintain(previous, _close_backend)

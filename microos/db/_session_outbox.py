@@ -26,6 +26,9 @@ from microos.task._tasks import build_request, build_requests
 
 T = TypeVar("T")
 
+ID_LENGTH = 32
+"""The number of hexadecimal digits in a row's ID."""
+
 if TYPE_CHECKING:  # These tell SQLAlchemy's classes apart without importing them.
 
     class _AsyncSession(Protocol):
@@ -60,13 +63,10 @@ class Outbox:
         >>> folder.cleanup()
     """
 
-    def __init__(
-        self, events: Events, tasks: TaskStore, table: Any, entropy: Callable[[int], bytes]
-    ) -> None:
+    def __init__(self, events: Events, tasks: TaskStore, table: Any) -> None:
         self._events = events
         self._tasks = tasks
         self._statement = table.insert().inline()  # Don't fetch the new position.
-        self._entropy = entropy
 
     @overload
     def publish(
@@ -269,7 +269,7 @@ class Outbox:
         metadata: Mapping[str, str],
         content_type: str,
     ) -> str:
-        id = self._entropy(16).hex()
+        id = self._new_id(prefix="")
         record = outbox_record(topic, value, key, id, metadata, content_type)
         row = {"id": id, "topic": topic_hash(record.topic), "record": encode(record)}
         connection.execute(self._statement, [row])
@@ -281,7 +281,7 @@ class Outbox:
         rows = []
         for request in requests:
             # Several rows may have the same task ID. The relay finds them by their common prefix.
-            row_id = id_prefix(request.id) + self._entropy(10).hex()
+            row_id = self._new_id(id_prefix(request.id))
             record = encode(OutboxTask(request, now))
             rows.append({"id": row_id, "topic": topic_of(request), "record": record})
             added.append((request, row_id))
@@ -290,6 +290,12 @@ class Outbox:
         for request, row_id in added:
             self._tasks.outboxes.expect(request, row_id)
         return [request.id for request, _ in added]
+
+    def _new_id(self, prefix: str) -> str:
+        """Return a row's ID, by whose end a test knows its own rows (`db/_outbox_owners.py`)."""
+        runtime = self._tasks.kernel.runtime
+        digits = ID_LENGTH - len(prefix) - len(runtime.test_run)
+        return prefix + runtime.entropy(digits // 2).hex() + runtime.test_run
 
     def _in_transaction(self, session: Any, insert: Callable[[Any], T]) -> T | Awaitable[T]:
         """Call `insert` with the synchronous connection behind any session or connection."""

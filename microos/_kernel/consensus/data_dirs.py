@@ -36,6 +36,8 @@ class VoterDisks(NamedTuple):
     """
     are_durable: bool
     """Like `are_enough`, but without counting the waivers."""
+    are_in_memory: bool
+    """Whether so many are known to lack a data directory that `are_durable` can't become true."""
 
     def error(self, what: str, *, is_promotion_due: bool) -> MicroosError:
         """Return the error for a write of `what`, given that the disks aren't enough."""
@@ -67,11 +69,13 @@ def count_voter_disks(
     voters = configuration.voters
     accepted = 0
     durable = 0
+    in_memory = 0
     missing = []
     for member in members:
         if member.node_id not in voters or (advert := advert_of(member)) is NO_ADVERT:
             continue
         durable += advert.durable
+        in_memory += not advert.durable
         # A voter's waiver covers everyone's writes, so that a client with the default settings
         # works against a test cluster.
         if advert.durable or advert.waives_data_dir:
@@ -82,4 +86,7 @@ def count_voter_disks(
     quorum = majority(len(voters))
     is_hopeless = len(voters) - len(missing) < quorum
     names = tuple(sorted(missing)) if is_hopeless else ()
-    return VoterDisks(members, configuration, accepted >= quorum, names, durable >= quorum)
+    are_in_memory = in_memory > 0 and len(voters) - in_memory < quorum
+    return VoterDisks(
+        members, configuration, accepted >= quorum, names, durable >= quorum, are_in_memory
+    )

@@ -467,6 +467,10 @@ class ReplicatedLog:
         """Return whether a majority of the voters are known to have data directories."""
         return self._count_voter_disks().are_durable
 
+    def has_waived_data_dirs(self) -> bool:
+        """Return whether the voters are known to lack data directories, and that is accepted."""
+        return self._count_voter_disks().are_in_memory and self.accepts_durable_writes()
+
     def accepts_durable_writes(self) -> bool:
         """Return whether `require_data_dirs` would return immediately. Threads: any."""
         is_waived = self._local.settings.kv.require_data_dir is False

@@ -83,8 +83,8 @@ class Runtime(msgspec.Struct, frozen=True):
     """The process ID, or 0 in the simulator."""
     user_credential: UserCredential | None = None
     """Identifies the user of this process. Only a simulated machine can do without one."""
-    is_test: bool = False
-    """Whether a test has opened this node. A simulated one behaves as in production."""
+    test_run: str = ""
+    """The ID of the test run that has opened this node, if any. A simulated node has none."""
 
 
 def system(
@@ -144,7 +144,7 @@ def system(
         host_name=os.uname().nodename,
         pid=os.getpid(),
         user_credential=UserCredential.of_this_process(data_dir),
-        is_test=current_test_run() is not None,
+        test_run=run.id if (run := current_test_run()) else "",
     )
 
 

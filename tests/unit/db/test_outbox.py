@@ -36,6 +36,7 @@ from sqlmodel.ext.asyncio.session import AsyncSession as AsyncSQLModelSession
 import microos
 import microos.aio
 from microos._base import limits
+from microos._base.process import test_runs
 from microos._base.security.access import Actor, Identity, on_behalf_of
 from microos._kernel.observability import engines
 from microos.db import _outbox_table, _outbox_tasks, _service, copy_database, outbox_table
@@ -58,6 +59,9 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 
 PATIENCE = 120.0
 NUMBERS = count()
+
+POISON = f"poison-{test_runs._OWN_ORIGIN.id}"
+"""The ID of a row that counts as this test run's own."""
 
 
 class Base(orm.DeclarativeBase):
@@ -371,10 +375,10 @@ def test_a_malformed_row_is_named_and_does_not_block_other_topics(
         async with open_node() as node, node.events.topic("paid").subscribe() as events:
             outbox = await node.db.outbox(engine, OUTBOX)
             with engine.begin() as connection:
-                connection.execute(OUTBOX.insert(), {"id": "poison", "topic": 1, "record": b"?"})
+                connection.execute(OUTBOX.insert(), {"id": POISON, "topic": 1, "record": b"?"})
                 outbox.publish(connection, "paid", 1)
             assert (await anext(events)).value == 1
-            await until(lambda: "the ID 'poison' is holding up its topic" in caplog.text)
+            await until(lambda: f"the ID {POISON!r} is holding up its topic" in caplog.text)
 
     asyncio.run(main())
 
@@ -653,7 +657,7 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
 ) -> None:
     monkeypatch.setattr(_outbox_tasks, "PAGE_SIZE", 2)
     monkeypatch.setattr(_outbox_tasks, "REPORT_INTERVAL", 0.0)
-    poison = {"id": "poison", "topic": _outbox_tasks.band_of("depot.ship"), "record": b"?"}
+    poison = {"id": POISON, "topic": _outbox_tasks.band_of("depot.ship"), "record": b"?"}
 
     async def main() -> None:
         async with open_node() as node:
@@ -681,7 +685,7 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
             assert {*await enqueued(node, ship)} == {*ids}
             assert (await node.tasks.get(dependent).status(timeout=1.0)).state == "blocked"
             assert (await node.tasks.get("reminder").status()).priority == 7
-            for problem in ("the ID 'poison'", "a different function", "dependencies ('late')"):
+            for problem in (f"the ID {POISON!r}", "a different function", "dependencies ('late')"):
                 await until(lambda: problem in caplog.text)  # noqa: B023 - it is awaited at once
             assert "db.outbox_task_waiting" in str(await node.monitor.findings())
 
@@ -1234,7 +1238,7 @@ def test_a_lookup_uses_the_index_of_ids_and_works_without_it(engine: sa.Engine) 
     statements: list[str] = []
 
     def record(connection: object, cursor: object, statement: str, *_: object) -> None:
-        if "substr" in statement and "EXPLAIN" not in statement:
+        if "substr(id" in statement and "EXPLAIN" not in statement:
             statements.append(statement)
 
     async def main() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,8 @@ from alembic.migration import MigrationContext
 
 import microos
 from microos import blocking
+from microos._base import limits
+from microos._base.process import test_runs
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.local import runtime
@@ -200,14 +202,90 @@ def test_a_test_claims_nothing_although_it_has_a_data_directory(
             test.expect(name)
 
 
-def test_a_test_is_told_to_leave_the_applications_database(
+@contextmanager
+def outside_of_tests() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(runtime, "current_test_run", lambda: None)
+        yield
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@on("sqlite", "postgresql", "unusual_postgresql", "mariadb")
+def test_a_test_takes_only_its_own_rows_from_a_table_without_an_owner(
     engine: sa.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with monkeypatch.context() as production:
-        production.setattr(runtime, "current_test_run", lambda: None)
-        with application(engine, data_dir=tmp_path / "data") as owner:
-            owner.commit("a")
-            owner.expect("a")
+    monkeypatch.setattr(_handle, "RELAY_GRACE", 0.0)
+    with outside_of_tests(), application(engine, kv={"require_data_dir": True}) as stray:
+        stray.commit("a")
+    with monkeypatch.context() as other_run:
+        other_run.setattr(test_runs, "_OWN_ORIGIN", test_runs._OWN_ORIGIN._replace(id="0" * 8))
+        with application(engine, kv={"require_data_dir": True}) as stray:
+            stray.commit("b")
+    waiting = rows(engine)
+
+    with application(engine) as test:
+        test.commit("c")
+        eventually(lambda: len(rows(engine)) <= len(waiting), "the test's rows are relayed")
+        assert [each.id for each in test.node.tasks.search(remind)] == ["c"]
+        assert [each.value for each in test.node.events.search("placed")] == ["c"]
+        with pytest.raises(microos.RejectedError):
+            test.node.tasks.get("a").status()
+    assert rows(engine) == waiting
+
+    with outside_of_tests(), application(engine, data_dir=tmp_path / "data") as upgraded:
+        upgraded.expect("a", "b")
+
+
+def test_a_test_takes_only_its_own_rows_from_a_served_database(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "DB_PAGE_MAX", 2)  # The others' rows fill more than a page.
+
+    def place(node: Any, *ids: str) -> None:
+        node.db.serve("shop", str(engine.url))
+        for id in ids:
+            node.db.table("orders", str, database="shop").put(id, id, publish={"placed": id})
+
+    with outside_of_tests(), application(engine, kv={"require_data_dir": True}) as stray:
+        place(stray.node, "a", "b", "c")
+    with application(engine) as test:
+        place(test.node, "d")
+        outbox = test.node.db.table("microos_outbox", database="shop")
+        eventually(lambda: outbox.count() <= 3, "the test's row is relayed")
+        assert [each.value for each in test.node.events.search("placed")] == ["d"]
+        assert outbox.count() == 3
+
+
+@pytest.mark.guarantee("databases", "Outboxes")
+@on("sqlite", "postgresql", "mariadb")
+def test_an_application_that_waives_data_directories_keeps_its_table(
+    engine: sa.Engine, tmp_path: Path
+) -> None:
+    waiver = {"require_data_dir": False}
+    with outside_of_tests(), application(engine, kv=waiver) as before:
+        before.commit("a")
+        before.expect("a")
+
+    # Each of these has read the same waiver in the project's settings.
+    with ExitStack() as stack:
+        others = [stack.enter_context(application(engine, kv=waiver))]
+        with outside_of_tests():
+            for settings in ({"data_dir": tmp_path / "dev"}, {"cluster": "staging"}):
+                others.append(stack.enter_context(application(engine, kv=waiver, **settings)))
+        others[0].commit("b")
+        for other in others:
+            eventually(other.advice, "doctor reports the outbox")
+
+    with outside_of_tests(), application(engine, kv=waiver) as after:
+        after.expect("b")
+
+
+def test_a_test_is_told_to_leave_the_applications_database(
+    engine: sa.Engine, tmp_path: Path
+) -> None:
+    with outside_of_tests(), application(engine, data_dir=tmp_path / "data") as owner:
+        owner.commit("a")
+        owner.expect("a")
     with application(engine) as test:
         eventually(test.advice, "doctor reports the outbox")
         assert "a database of its own" in test.advice()[0]
@@ -230,17 +308,13 @@ def test_an_adoption_without_data_directories_outlasts_a_restart(
         after.expect("c")
 
 
-@pytest.mark.usefixtures("_as_in_production")
 def test_a_cluster_without_data_directories_claims_nothing(engine: sa.Engine) -> None:
-    with application(engine, kv={"require_data_dir": True}) as stray:
+    with outside_of_tests(), application(engine, kv={"require_data_dir": True}) as stray:
         stray.commit("a")
         eventually(stray.advice, "doctor reports the outbox")
         assert "MICROOS_DATA_DIR" in stray.advice()[0]
-    with application(engine) as test:
-        test.expect("a")
-    with application(engine) as next_test:
-        next_test.commit("b")
-        next_test.expect("b")
+    with outside_of_tests(), application(engine, kv={"require_data_dir": False}) as waived:
+        waived.expect("a")
 
 
 @pytest.mark.usefixtures("_as_in_production")
