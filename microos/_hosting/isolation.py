@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from microos._base.process import platform
-from microos._base.process.env_file import parse_env_file
+from microos._base.process.env_file import env_files
 from microos._base.process.test_runs import RunOrigin, current_test_run
 from microos._base.python.fields import (
     FieldValidationError,
@@ -110,7 +110,7 @@ def is_part_of(run: RunOrigin, pid: int) -> bool:
 def _values_at_start(run: RunOrigin) -> list[tuple[str, Any]]:
     """Return the relevant settings with which this process was started, from each source."""
     errors: list[str] = []  # `Settings.load` reports them.
-    environments = (run.environment, run.imported_environment, *_env_files(run))
+    environments = (run.environment, run.imported_environment, *env_files(run))
     sources = [read_environment(each, _TYPES) for each in environments]
     if os.path.isfile(DEFAULT_FILE) and DEFAULT_FILE.stat().st_mtime < run.time:
         sources.append(read_file(None, errors))
@@ -122,22 +122,6 @@ def _values_at_start(run: RunOrigin) -> list[tuple[str, Any]]:
             with suppress(FieldValidationError):
                 values.append((name, convert_field(name, _TYPES[name], source[name])))
     return values
-
-
-def _env_files(run: RunOrigin) -> list[dict[str, str]]:
-    """Return the variables of each `.env` file that the run has found in or above its directory.
-
-    A fixture that creates the application may load such a file, which looks just as if it had set
-    the variables itself. Only their values tell the two apart.
-    """
-    start = Path(run.directory)
-    files = []
-    for path in (directory / ".env" for directory in (start, *start.parents)):
-        with suppress(OSError):
-            # It may also be a virtual environment, or a pipe that would block us.
-            if path.is_file() and path.stat().st_mtime < run.time:
-                files.append(parse_env_file(path.read_text("utf-8-sig", "replace"), os.environ))
-    return files
 
 
 def _users_of(directory: Path) -> set[int]:

@@ -47,6 +47,7 @@ EXEMPT = {
         "*",
         "a lock between threads; uncontended in the simulator",
     ),
+    "_base/process/env_file.py": ("*", "the real process"),
     "_base/process/test_runs.py": ("*", "the real process"),
     "_hosting/destination.py": ("*", "real directories, once, before a node opens"),
     "_hosting/companions/agent.py": ("*", "a real process"),

@@ -87,6 +87,7 @@ OPTIONAL = (
         "microos.trace._otel",
         "microos.db._sql_connections",
         "microos.db._sql",
+        "microos.db._outbox_owner_view",
         "microos.db._outbox_table",
     ),
     *("microos.db._cassandra", "microos.db._opensearch"),

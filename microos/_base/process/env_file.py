@@ -7,12 +7,33 @@ Threads: any.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from microos._base.process.test_runs import RunOrigin
 
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
 _QUOTED = re.compile(r"""(["'])((?:\\.|[^\\])*?)\1""")
 _REFERENCE = re.compile(r"\$\{(\w+)(?::-([^}]*))?\}")
+
+
+def env_files(run: RunOrigin) -> list[dict[str, str]]:
+    """Return the variables of each `.env` file that the run has found in or above its directory.
+
+    A fixture that creates the application may load such a file, which looks just as if it had set
+    the variables itself. Only their values tell the two apart.
+    """
+    start = Path(run.directory)
+    files = []
+    for path in (directory / ".env" for directory in (start, *start.parents)):
+        with suppress(OSError):
+            # It may also be a virtual environment, or a pipe that would block us.
+            if path.is_file() and path.stat().st_mtime < run.time:
+                files.append(parse_env_file(path.read_text("utf-8-sig", "replace"), os.environ))
+    return files
 
 
 def parse_env_file(text: str, environment: Mapping[str, str]) -> dict[str, str]:
