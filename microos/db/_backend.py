@@ -44,6 +44,12 @@ NEVER = (1 << 63) - 1
 MUST_NOT_EXIST = 0
 """The `RowWrite.version` of a write that inserts a new row."""
 
+VERSION_MASK = (1 << 31) - 1
+"""The bits of a version that are added up to see whether a table has changed, without overflow."""
+
+MARKER = "microos_marker"
+"""A boolean field that never has a value. A table without it isn't ours (`db/_catalog.py`)."""
+
 
 def index_value(value: FieldValue | None) -> Any:
     """Convert a value to a portable form: datetimes become microseconds, and -0.0 becomes 0.0."""

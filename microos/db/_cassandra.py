@@ -37,6 +37,7 @@ from microos._base.failures.engine_errors import is_untrusted_certificate
 from microos._base.python.extras import missing_extra
 from microos.db._address import parse_address
 from microos.db._backend import (
+    MARKER,
     NEVER,
     FieldKind,
     FieldKinds,
@@ -278,6 +279,8 @@ class CassandraBackend:
 
     def _create_indexes(self, table: str, columns: Iterable[str]) -> None:
         for name in filter(can_be_indexed, columns):
+            if name == MARKER:
+                continue
             index = f'INDEX IF NOT EXISTS ON {self._path(table)} ("{name}")'
             self._execute(f"CREATE {index} USING 'sai'")
 
@@ -287,16 +290,21 @@ class CassandraBackend:
             keyspace = client.session.cluster.metadata.keyspaces.get(self._keyspace)
         return keyspace and keyspace.tables.get(table)
 
+    def _marker(self, table: str) -> tuple[str, ...]:
+        """Return the marker if a table had it. Selecting it fails in a replaced table."""
+        return (MARKER,) if MARKER in self._tables.get(table, ()) else ()
+
     def read(self, table: str, id: str) -> StoredRow | None:
         """See `DatabaseBackend`."""
         # If a coordinator fails after the replicas have accepted its write, the next Paxos round
         # for the row commits that write, however much later. A quorum read wouldn't see it, so a
         # record could appear after we had reported it absent. A serial read is such a round.
-        statement = f'SELECT {_quoted(COLUMNS)} FROM {self._path(table)} WHERE "_id" = ?'
+        columns = _quoted((*COLUMNS, *self._marker(table)))
+        statement = f'SELECT {columns} FROM {self._path(table)} WHERE "_id" = ?'
         with self._row_lock(id):
             row = self._execute(statement, [id], is_serial=True).one()
             self._unsettled.discard((table, id))
-        return None if row is None else StoredRow(*row)
+        return None if row is None else StoredRow(*row[: len(COLUMNS)])
 
     def settle_next(self, table: str | None = None) -> bool:
         """Decide one uncertain write to a table, or to any, and return whether there was one."""
@@ -358,7 +366,8 @@ class CassandraBackend:
         if metadata := self._metadata(write.table):
             known |= _fields_among(_column_types(metadata))
         nulls = [name for name in known if name not in write.fields]
-        return {**values, **dict.fromkeys(nulls), "_nulls": nulls or None}
+        listed = [name for name in nulls if name != MARKER]
+        return {**values, **dict.fromkeys(nulls), "_nulls": listed or None}
 
     def delete(self, table: str, id: str, version: int) -> bool:
         """See `DatabaseBackend`."""
@@ -462,9 +471,10 @@ class CassandraBackend:
         if client_side:
             return sum(1 for _ in self._rows(table, query))
         total = 0
+        counts = ", ".join(f"COUNT({column})" for column in ("*", *self._marker(table)))
         for where in clauses:
-            select = f"SELECT COUNT(*) FROM {self._path(table)} WHERE {where.text} ALLOW FILTERING"
-            total += sum(count for (count,) in self._fetch(select, where.values, COUNT_FETCH_SIZE))
+            select = f"SELECT {counts} FROM {self._path(table)} WHERE {where.text} ALLOW FILTERING"
+            total += sum(row[0] for row in self._fetch(select, where.values, COUNT_FETCH_SIZE))
         return total
 
     def _rows(
@@ -478,7 +488,7 @@ class CassandraBackend:
         clauses, client_side = split_conditions(query)
         filter_fields = [condition.field for condition in client_side]
         sort_field = query.order or "_id"  # Any column will do to give all results the same shape.
-        columns = _quoted((*COLUMNS, *filter_fields, sort_field))
+        columns = _quoted((*COLUMNS, *filter_fields, sort_field, *self._marker(table)))
         select = f'SELECT token("_id"), {columns} FROM {self._path(table)}'
         # If Cassandra evaluates all of the conditions, `limit` rows are enough to fill the page.
         fetch_size = query.limit if query.limit and not client_side else FETCH_SIZE
@@ -495,7 +505,8 @@ class CassandraBackend:
                     f"more than {SCAN_ROWS_MAX} records; add an equality condition or omit "
                     "`order_by`"
                 )
-            _token, id, version, created, expires, data, *filter_values, sort_value = result
+            _token, id, version, created, expires, data, *others = result
+            *filter_values, sort_value = others[: len(filter_fields) + 1]
             if all(map(partial(satisfies, query), client_side, filter_values)):
                 yield StoredRow(id, version, created, expires, data), sort_value
 

@@ -6,6 +6,10 @@ that it has had. A table that is in the catalog but doesn't exist is unavailable
 restores or deregisters it. The catalog travels with the data, so a dump or an old backup is
 consistent with it. A table that isn't listed, as in format 6 and earlier, is added when we find it.
 
+Something else may create a dropped table again, so each table also gets a marker, which is a column
+that travels with it. A table that has lost its marker, or that a node has found missing, only
+counts as restored if it has a record from before that. Deleting or truncating rows isn't a loss.
+
 What we know about the tables is cached, and forgotten after any error, because the URL may lead to
 another server once we have reconnected. Learning it again starts with the database's ID.
 """
@@ -22,6 +26,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos.db._backend import (
+    MARKER,
     MUST_NOT_EXIST,
     NEVER,
     DatabaseBackend,
@@ -46,6 +51,12 @@ UNFINISHED_COPY = "unfinished copy"
 
 SETTLE_TIME = 15_000_000
 """Microseconds after which every serving node knows of a new field: three health checks."""
+
+MARK_RETRY = 600_000_000
+"""Microseconds for which a table stays without a marker if the database has refused to add one."""
+
+SAMPLE_SIZE = 100
+"""The number of rows among which we look for one that shows a table to have been restored."""
 
 FILL_WAIT = 4.0
 """Seconds that a search waits for another thread to fill its column.
@@ -81,10 +92,17 @@ class _Entry(msgspec.Struct, frozen=True):
     """By field, the pass that is under way or was interrupted. Any node can resume it."""
     defaults: dict[str, FieldDefault | None] = {}
     """The defaults that applications have last declared, for the searches of operators."""
+    marked: int | None = None
+    """When the table first had the marker, in Unix microseconds."""
+    missed: int | None = None
+    """When a node found the table missing, unless it has been restored since."""
 
     def is_complete(self, field: str) -> bool:
         """Return whether a field's column needs no more filling."""
         return field in self.filled and field not in self.added
+
+
+_decode_entry = msgspec.json.Decoder(_Entry).decode
 
 
 class Catalog:
@@ -109,6 +127,10 @@ class Catalog:
         self._declared: set[tuple[str, str]] = set()
         """The name and the defaults of each table definition that we have noted in the catalog."""
         self._has_catalog = False
+        self.lost: tuple[str, ...] = ()
+        """The tables that the last `refresh` found dropped or replaced."""
+        self._mark_after: dict[str, int] = {}
+        """By table, when to try again to add the marker."""
         self._preparing = threading.Lock()
         self._filling: dict[tuple[str, str], threading.Lock] = {}
 
@@ -148,23 +170,30 @@ class Catalog:
         """Catch up with other nodes' tables and fields, and return the tables in use here."""
         with self._preparing:
             cached = self._cached
-            actual = self.tables()
+            rows = self._table_rows()
+            listing = self._listing()
+            lost = [name for name, row in rows.items() if self._notice_loss(name, row, listing)]
+            actual = _without(_unmarked(listing), lost)
             for name, fields in list(cached.items()):
                 if actual.get(name) != fields.kinds:
                     del cached[name]
             for name in actual:
                 # Another node may have added a column again, which we still take for filled.
-                if name in cached or name not in self._listed:
-                    self.register(name)
+                is_settled = name in self._listed and name in rows and MARKER in listing[name]
+                if name in cached or name in self.lost or not is_settled:
+                    self._confirm(name, listing)
+            self.lost = tuple(lost)
             return list(cached)
 
     # Tables.
 
     def tables(self) -> Mapping[str, FieldKinds]:
         """Return the tables that exist, with their indexed fields."""
-        tables = dict(self._backend.tables())
-        tables.pop(self._catalog_table, None)
-        return tables
+        return _unmarked(self._listing())
+
+    def _listing(self) -> Mapping[str, FieldKinds]:
+        """Like `tables`, but the fields include the marker."""
+        return _without(self._backend.tables(), [self._catalog_table])
 
     def has_table(self, name: str) -> bool:
         """Return whether a table exists, or raise `UnavailableError` if it has been lost."""
@@ -221,16 +250,70 @@ class Catalog:
             )
         # A table is listed after its creation. Reading in the opposite order keeps us from taking
         # one that another node is just creating for lost.
-        is_listed = self.read(_row_id(name)) is not None
-        tables = self.tables()
-        if is_listed and name not in tables:
+        row = self.read(_row_id(name))
+        listing = self._listing()
+        if row is not None and self._notice_loss(name, row, listing):
             raise UnavailableError(
-                f"table {name!r} has disappeared from the database {self._name!r}, so nothing was "
-                "read or written; restore it, or if its records are no longer needed, run "
-                f"`microos db deregister {self._name} --table {name}`",
-                reason="storage",
+                f"table {name!r} {_describe_loss(name, listing)} the database {self._name!r}, so "
+                "nothing was read or written; restore it, or if its records are no longer needed, "
+                f"run `microos db deregister {self._name} --table {name}`",
+                reason="misplaced",
             )
-        return tables
+        if name in listing:
+            self._confirm(name, listing)
+        return _unmarked(listing)
+
+    def _is_lost(self, name: str, row: StoredRow, listing: Mapping[str, FieldKinds]) -> bool:
+        """Return whether a table has been dropped or replaced. This writes nothing.
+
+        Args:
+            row: The table's row in the catalog, which was read before the listing.
+        """
+        if name not in listing:
+            return True
+        entry = _decode_entry(row.data)
+        has_lost_marker = entry.marked is not None and MARKER not in listing[name]
+        intact_until = entry.marked if has_lost_marker else entry.missed
+        if intact_until is None:
+            return False
+        # A dump without the marker is older than it, and so are its records. Whatever a process of
+        # format 6 has written to a table that it created again is newer.
+        search = getattr(self._backend, "search_unmarked", self._backend.search)
+        sample = search(name, RowQuery(now=0, limit=SAMPLE_SIZE))
+        return not any(each.created < intact_until for each in sample)
+
+    def _notice_loss(self, name: str, row: StoredRow, listing: Mapping[str, FieldKinds]) -> bool:
+        """Like `_is_lost`, but remember a missing table, whose definition includes the marker."""
+        entry = _decode_entry(row.data)
+        if name not in listing and entry.missed is None:
+            # If the row has changed, an operator may have deregistered the table, so don't insist.
+            missed = msgspec.json.encode(replace(entry, missed=self._now())).decode()
+            self.write(row.id, missed, previous=row)
+        return self._is_lost(name, row, listing)
+
+    def _confirm(self, name: str, listing: Mapping[str, FieldKinds]) -> None:
+        """Note that a table is intact, after giving it the marker if it has none."""
+        is_marked = MARKER in listing[name] or self._add_marker(name)
+
+        def note_marker(entry: _Entry | None) -> _Entry:
+            entry = replace(entry or _Entry(), missed=None)
+            if is_marked and entry.marked is None:
+                return replace(entry, marked=self._now())
+            return entry
+
+        self._update(name, note_marker)
+
+    def _add_marker(self, name: str) -> bool:
+        if self._now() < self._mark_after.get(name, 0):
+            return False
+        try:
+            self._backend.prepare(name, {MARKER: "boolean"})
+        except Exception:
+            # A dump may have locked the table, or our user may not own it. It must keep working,
+            # and if the database is down, the next statement says so.
+            self._mark_after[name] = self._now() + MARK_RETRY
+            return False
+        return True
 
     def _prepare_table(self, schema: TableDefinition) -> IndexedFields:
         """Create whatever the database lacks of a table, and return all of the table's fields."""
@@ -255,10 +338,9 @@ class Catalog:
             )
 
         if not exists:
-            self._backend.prepare(schema.name, added)
+            self.create(schema.name, added)
         elif added:
             self._add_columns(schema.name, added)
-        self.register(schema.name, filled=() if exists else tuple(added))
         return IndexedFields(schema.name, {**stored, **added})
 
     def _add_columns(self, table: str, fields: FieldKinds) -> None:
@@ -275,16 +357,18 @@ class Catalog:
         self._backend.prepare(table, fields)
         self._update(table, note_addition)
 
-    def register(self, table: str, filled: tuple[str, ...] = ()) -> None:
-        """Add a table to the catalog unless it is listed, with the fields that need no filling."""
-        self._update(table, lambda entry: entry or _Entry(filled))
+    def create(self, table: str, fields: FieldKinds) -> None:
+        """Create a table with the marker, and add it to the catalog unless it is listed."""
+        self._backend.prepare(table, {**fields, MARKER: "boolean"})
+        self._update(table, lambda entry: entry or _Entry(tuple(fields), marked=self._now()))
 
     def deregister(self, table: str) -> None:
-        """Remove a lost table from the catalog, so that its next use creates it again."""
+        """Remove a lost table from the catalog, so that its next use creates or accepts it."""
         self._require_same_database()
         with self._preparing:
             row = self.read(_row_id(table))
-            if table in self.tables():
+            listing = self._listing()
+            if table in listing and (row is None or not self._is_lost(table, row, listing)):
                 raise RejectedError(
                     f"table {table!r} still exists in the database {self._name!r}; only a table "
                     "that has been dropped can be deregistered"
@@ -295,6 +379,7 @@ class Catalog:
                     "name"
                 )
             self.delete(row)
+            self.lost = tuple(name for name in self.lost if name != table)
             self.invalidate()
 
     # Fields.
@@ -423,21 +508,30 @@ class Catalog:
 
     def incompleteness(self) -> str:
         """Return why the database lacks records, or an empty string. This writes nothing."""
-        if not self._exists():
-            return ""
-        all_pages = pages(self._backend, self._catalog_table, RowQuery(now=0))
-        ids = [row.id for rows in all_pages for row in rows]
-        if UNFINISHED_COPY in ids:
+        if self._exists() and self._backend.read(self._catalog_table, UNFINISHED_COPY):
             return "it is the target of a copy that hasn't finished; run that copy again"
-        prefix = _row_id("")
-        listed = [id.removeprefix(prefix) for id in ids if id.startswith(prefix)]
-        tables = self.tables()
-        if lost := [name for name in listed if name not in tables]:
-            return (
-                f"its table {lost[0]!r} has disappeared; restore it, or run `microos db deregister "
-                f"NAME --table {lost[0]}`, where NAME is the name under which you serve it"
-            )
+        rows = self._table_rows()
+        listing = self._listing()
+        for name, row in rows.items():
+            if self._is_lost(name, row, listing):
+                return (
+                    f"its table {name!r} {_describe_loss(name, listing)} it; restore the table, or "
+                    f"run `microos db deregister NAME --table {name}`, where NAME is the name "
+                    "under which you serve the database"
+                )
         return ""
+
+    def _table_rows(self) -> dict[str, StoredRow]:
+        """Return the row of each table that is in the catalog, by name. This writes nothing."""
+        if not self._has_catalog and not self._exists():
+            return {}
+        prefix = _row_id("")
+        return {
+            row.id.removeprefix(prefix): row
+            for rows in pages(self._backend, self._catalog_table, RowQuery(now=0))
+            for row in rows
+            if row.id.startswith(prefix)
+        }
 
     def _exists(self) -> bool:
         # The catalog of a database from format 6 or earlier may not exist yet.
@@ -471,7 +565,7 @@ class Catalog:
         listed = self._listed
         while True:
             row = self.read(_row_id(table))
-            old = None if row is None else msgspec.json.decode(row.data, type=_Entry)
+            old = None if row is None else _decode_entry(row.data)
             new = change(old)
             if new == old or self.write(_row_id(table), msgspec.json.encode(new).decode(), row):
                 listed[table] = new
@@ -520,6 +614,21 @@ def _without(by_field: Mapping[str, T], fields: Container[str]) -> dict[str, T]:
     return {field: value for field, value in by_field.items() if field not in fields}
 
 
+def is_copy_of(id: str, source_id: str) -> bool:
+    """Return whether a database was made from another by `copy_database`, given their IDs."""
+    return id.startswith(f"{source_id}.")
+
+
+def _unmarked(listing: Mapping[str, FieldKinds]) -> dict[str, FieldKinds]:
+    return {name: _without(fields, [MARKER]) for name, fields in listing.items()}
+
+
+def _describe_loss(table: str, listing: Mapping[str, FieldKinds]) -> str:
+    if table in listing:
+        return "has been created again, without its records, in"
+    return "has disappeared from"
+
+
 def _row_id(table: str) -> str:
     return f"table {table}"
 
@@ -528,6 +637,8 @@ def _new_fields(table: str, declared: FieldKinds, stored: FieldKinds) -> dict[st
     """Return the declared fields that a table lacks, or raise if it has one of another kind."""
     added: dict[str, FieldKind] = {}
     for name, kind in declared.items():
+        if name.lower() == MARKER:
+            raise RejectedError(f"table {table!r}: the name {name!r} is reserved; rename the field")
         if name not in stored:
             added[name] = kind
         elif stored[name] != kind:

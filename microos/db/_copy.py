@@ -3,6 +3,10 @@
 The target's catalog marks the copy as unfinished before the first record arrives, and until the
 copy has been verified. No node uses a database with that mark, so all records in it are ours, and
 another attempt may discard them.
+
+A copy's ID is that of its source, followed by a dot and a random suffix. The cluster lets such a
+successor take over its source's name, and from then on refuses the source (`db/_service.py`). Until
+then, the source is unaffected, so a copy can also be a backup.
 """
 
 from __future__ import annotations
@@ -10,12 +14,13 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
 from microos.db._backend import (
+    VERSION_MASK,
     DatabaseBackend,
     FieldKinds,
     RowQuery,
@@ -24,7 +29,7 @@ from microos.db._backend import (
     open_backend,
     url_text,
 )
-from microos.db._catalog import UNFINISHED_COPY, Catalog, batches, pages
+from microos.db._catalog import UNFINISHED_COPY, Catalog, batches, is_copy_of, pages
 from microos.db._fields import IndexedFields
 from microos.db._outbox import OWNER_ROW
 from microos.db._outbox import SCHEMA as OUTBOX
@@ -35,7 +40,8 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
     """Copy all tables of a database into an empty one, and return the number of records in each.
 
     Records keep their versions, timestamps and TTLs, and unpublished events are copied too. The
-    copy also takes over the database's ID, so the cluster accepts it under the same name.
+    cluster accepts the copy under the source's name. Once it has served the copy, it refuses the
+    source, until you call `Databases.deregister`.
 
     This function blocks, needs no node, and raises the drivers' exceptions if a database fails.
     Stop every node that serves the source first. If the copy fails or is interrupted, the target
@@ -58,7 +64,7 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
         {'orders': 1200}
     """
     with (
-        closing(open_backend(url_text(source), threads=1)) as old,
+        closing(open_backend(url_text(source), threads=2)) as old,
         closing(open_backend(url_text(target), threads=1)) as new,
     ):
         # The source may have been made read-only for the copy, and the SQL backends treat such a
@@ -77,19 +83,18 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
 
         copied = {}
         for name, kinds in tables.items():
-            new.prepare(name, kinds)
-            catalog.register(name, filled=tuple(kinds))
+            catalog.create(name, kinds)
             copied[name] = _Checksum()
             for rows in _all_rows(old, name):
                 _insert(new, IndexedFields(name, kinds), rows)
                 copied[name].add(rows)
-        _verify(old, new, tables, copied)
         old_catalog.copy_row(OWNER_ROW, catalog)
 
-        # Assign the ID last, so that the cluster doesn't take an incomplete copy for its database.
-        target_id = new.identify(source_id)
-        catalog.delete(mark)
-        if target_id != source_id:
+        with _verified(old, new, tables, copied):
+            # Assign the ID last, so that the cluster never takes an incomplete copy.
+            target_id = new.identify(f"{source_id}.{os.urandom(4).hex()}")
+            catalog.delete(mark)
+        if not is_copy_of(target_id, source_id):
             raise ConflictError(
                 "the records were copied, but the target database already had an ID of its own; "
                 "run `microos db deregister NAME` before you serve it",
@@ -104,10 +109,13 @@ class _Checksum:
 
     count: int = 0
     total: int = 0
+    versions: int = 0
+    """A weaker sum than `total`, which a SQL server can compute too."""
 
     def add(self, rows: Sequence[StoredRow]) -> None:
         self.count += len(rows)
         for row in rows:
+            self.versions += row.version & VERSION_MASK
             self.total += int.from_bytes(sha256(f"{row.version} {row.id}".encode()).digest())
 
 
@@ -167,13 +175,14 @@ def _insert(new: DatabaseBackend, table: IndexedFields, rows: Sequence[StoredRow
             raise _target_in_use()
 
 
-def _verify(
+@contextmanager
+def _verified(
     old: DatabaseBackend,
     new: DatabaseBackend,
     tables: Mapping[str, FieldKinds],
     copied: Mapping[str, _Checksum],
-) -> None:
-    """Raise unless both databases have the rows that were copied.
+) -> Iterator[None]:
+    """Raise unless both databases have the rows that were copied, and then run the block.
 
     Pages aren't read from one snapshot, so a writer's changes may be missing, or partly there.
     Versions never repeat, so if a second pass agrees, nothing changed between the two.
@@ -189,12 +198,25 @@ def _verify(
     if not is_as_copied(new):
         raise _target_in_use()
     # The source comes last, to leave the least time for a write that we don't notice.
-    if not is_as_copied(old) or _tables_to_copy(old, new) != tables:
-        raise ConflictError(
-            "the source database changed during the copy, so the target is incomplete and can't be "
-            "served; stop every node that serves the source, and run the copy again",
-            reason="version",
-        )
+    if not is_as_copied(old):
+        raise _source_changed()
+
+    # That pass misses a write to a page that it has already read. So a SQL source adds up its rows
+    # once more, and makes writers wait until the copy is complete.
+    expected = {name: (each.count, each.versions) for name, each in copied.items()}
+    freeze = getattr(old, "freeze", lambda _: nullcontext(expected))
+    with freeze(list(tables)) as totals:
+        if totals != expected or _tables_to_copy(old, new) != tables:
+            raise _source_changed()
+        yield
+
+
+def _source_changed() -> ConflictError:
+    return ConflictError(
+        "the source database changed during the copy, so the target is incomplete and can't be "
+        "served; stop every node that serves the source, and run the copy again",
+        reason="version",
+    )
 
 
 def _target_in_use() -> ConflictError:

@@ -47,7 +47,7 @@ from microos.sync._leader_task import LeaderTask, LeaderTasks
 from microos.task._store import TaskStore
 
 if TYPE_CHECKING:
-    from microos.db._service import Assignments
+    from microos.db._service import Assignments, ServedDatabase
 
 T = TypeVar("T")
 
@@ -152,6 +152,7 @@ class Databases(Handle):
 
         self._reserved_names: set[str] = set()
         """The names of the databases that this node serves, or is about to."""
+        self._served: list[ServedDatabase] = []
         self._outboxes: dict[str, Outbox] = {}
         """The outboxes whose relay has been started, by `ApplicationOutbox.name`."""
 
@@ -299,7 +300,13 @@ class Databases(Handle):
         self._close_with_node(database)
         self._kernel.telemetry.add_queues(database.queues)
         self._offer_service(service)
+        self._served.append(database)
+        self._kernel.tasks.spawn(database.watch_for_copy)
         database.announce()
+
+    def _lost_tables(self) -> list[tuple[str, str]]:
+        """Return the database and the name of each lost table, for `doctor`. This does no I/O."""
+        return [(each.name, table) for each in self._served for table in each.lost_tables()]
 
     def _primary_check(self, name: str) -> PrimaryCheck:
         return self._primaries.check_for(f"database {name}", f"microos db deregister {name}")
@@ -435,13 +442,13 @@ class Databases(Handle):
         The cluster records which database each name refers to, and rejects any node that tries to
         serve a different database under that name. This method removes the association without
         deleting any data. It also accepts a PostgreSQL server that has been restored, and so looks
-        like a former primary.
+        like a former primary, and the source of a copy that the cluster has served.
 
         Args:
             name: The name that was passed to `serve`.
             table: The name of a table that has been dropped, to release instead of the database. It
-                is unavailable until then, and afterward starts out empty. The database must be
-                served.
+                is unavailable until then. Afterward it starts out empty or, if something else has
+                created it again, with what it has. The database must be served.
             timeout: Seconds to wait for the change to be committed. Defaults to 5.
 
         Raises:

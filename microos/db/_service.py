@@ -12,7 +12,7 @@ records early.
 
 Every node that serves a given database name must connect to the same database. The database's ID is
 recorded in the cluster configuration, and a node that connects to a database with a different ID is
-rejected.
+rejected. The exception is a copy (`db/_copy.py`), which takes over its source's name.
 """
 
 from __future__ import annotations
@@ -26,12 +26,14 @@ from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
+from microos._base import limits
 from microos._base.security.access import ADMIN_READ, actor
 from microos._kernel.kernel import Kernel
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.config._config import Config
 from microos.config._value import ConfigValue, update_unchecked
 from microos.db._backend import FieldKind, StoredRow, open_backend
+from microos.db._catalog import is_copy_of
 from microos.db._database import Database, WriteRequest
 from microos.db._errors import translate
 from microos.db._messages import (
@@ -71,7 +73,7 @@ CLAIM_TIMEOUT = 5.0
 """Seconds to wait for a read or write of the cluster config."""
 
 REPLACED_REASON = "version"
-"""The `ConflictError.reason` if a name belongs to a database that this very node served before."""
+"""The `ConflictError.reason` if a name belongs to this node's last database, a copy or a source."""
 
 PLACEHOLDER = r"\{([^{}]+)\}"
 
@@ -310,7 +312,7 @@ class ServedDatabase:
 
     def announce(self) -> None:
         """Announce the database to all members."""
-        labels = {"kind": re.split("[+:]", self._url_template)[0], "id": self._id}
+        labels = {"kind": re.split("[+:]", self._url_template)[0], "id": _label(self._id)}
         if self._has_used_outbox:
             labels["outbox"] = "yes"
         self._discovery.announce(self.service, labels=labels)
@@ -407,32 +409,72 @@ class ServedDatabase:
             if existing is not None:
                 if existing.id == id:
                     return current  # Another node has already made the same assignment.
-                self._require_replaceable(existing, is_persistent=is_persistent)
+                self._require_replaceable(existing, id, is_persistent=is_persistent)
             return {**current, self.name: DatabaseAssignment(id, self._node_name)}
 
         await update_unchecked(self._assignments, assign, CLAIM_TIMEOUT)
 
-    def _require_replaceable(self, existing: DatabaseAssignment, *, is_persistent: bool) -> None:
+    def _require_replaceable(
+        self, existing: DatabaseAssignment, id: str, *, is_persistent: bool
+    ) -> None:
         """Raise `ConflictError` unless this node may take the name over from another database.
 
-        It may only replace its own in-memory database, which gets a new ID with every restart.
+        It may replace a database with a copy of it, and its own in-memory database, which gets a
+        new ID with every restart.
         """
+        rejection = f"node {self._node_name!r} cannot serve the database {self.name!r}"
         serving = [
-            instance.name
+            instance
             for instance in self._discovery.instances(self.service)
-            if instance.labels.get("id") == existing.id and instance.name != self._node_name
+            if instance.labels.get("id") == _label(existing.id) and instance.name != self._node_name
         ]
-        owner = serving[0] if serving else existing.node
+        if is_copy_of(id, existing.id):
+            # Writes would be split between the two, and the copy may be a mere backup.
+            if healthy := [each.name for each in serving if each.health != "critical"]:
+                raise ConflictError(
+                    f"{rejection}: the URL points to a copy, but node {healthy[0]!r} still serves "
+                    "the original; use the original's URL, or stop that node, and copy the "
+                    "database again if it has been written to",
+                    reason=REPLACED_REASON,
+                )
+            return
+        if is_copy_of(existing.id, id):
+            raise self._replaced_by_copy()
+
+        owner = serving[0].name if serving else existing.node
         is_own = owner == self._node_name
         if is_own and not is_persistent:
             return
         other = "before" if is_own else f"the one on node {owner!r}"
         raise ConflictError(
-            f"node {self._node_name!r} cannot serve the database {self.name!r}: the URL points to "
-            f"a different database than {other}; use that database's URL or another name. If the "
-            f"other database is permanently lost, run `microos db deregister {self.name}`",
+            f"{rejection}: the URL points to a different database than {other}; use that "
+            "database's URL or another name. If the other database is permanently lost, run "
+            f"`microos db deregister {self.name}`",
             reason=REPLACED_REASON if is_own else "exists",
         )
+
+    async def watch_for_copy(self) -> None:
+        """Stop using the database as soon as the cluster has accepted a copy of it."""
+        # A node that has just restarted verifies its database against an outdated config. Until its
+        # next health check, it would take writes that the copy never gets.
+        async with self._assignments.watch() as changes:
+            async for current in changes:
+                assigned = current.get(self.name)
+                if assigned is not None and is_copy_of(assigned.id, self._id):
+                    self._blocked_by = self._replaced_by_copy()
+
+    def _replaced_by_copy(self) -> ConflictError:
+        return ConflictError(
+            f"node {self._node_name!r} cannot serve the database {self.name!r}: the URL points to "
+            "a database that a copy has replaced, so it lacks all later writes; use the copy's "
+            "URL. To go back without those writes, stop the nodes that serve the copy, and run "
+            f"`microos db deregister {self.name}`",
+            reason=REPLACED_REASON,
+        )
+
+    def lost_tables(self) -> tuple[str, ...]:
+        """Return the tables that the last health check found lost. This does no I/O."""
+        return () if self._database is None else self._database.catalog.lost
 
     def queues(self) -> tuple[QueueStatistics, ...]:
         """Return the request queue's statistics for `node.statistics()`."""
@@ -457,6 +499,10 @@ class ServedDatabase:
         """Close the connections of a database that was never served, ignoring driver errors."""
         with suppress(MicroosError):
             await self.close()
+
+
+def _label(id: str) -> str:
+    return id[-limits.LABEL_LENGTH :]  # An ID grows with each copy.
 
 
 def _close_backend(database: Database) -> None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from itertools import chain
@@ -22,8 +22,10 @@ from msgspec.structs import astuple, replace
 from microos._base import limits
 from microos._base.encoding.hashing import xxh3
 from microos.db._backend import (
+    MARKER,
     MUST_NOT_EXIST,
     NEVER,
+    VERSION_MASK,
     FieldCondition,
     FieldKind,
     FieldKinds,
@@ -32,9 +34,11 @@ from microos.db._backend import (
     StoredRow,
 )
 from microos.db._errors import UnsupportedSettingError
-from microos.db._sql_connections import sa
+from microos.db._sql_connections import STATEMENT_TIMEOUT, sa
 from microos.db._sql_identity import ID_TABLE, VerifiedConnections
 from microos.db._sql_statements import (
+    HAS_MARKER,
+    MARKER_COLUMN,
     ROW_COLUMNS,
     Fields,
     count_query,
@@ -149,6 +153,10 @@ class SQLBackend(VerifiedConnections):
         self._reserved = re.compile(RESERVED_COLUMNS[self.kind])
         self._columns: Mapping[str, Mapping[str, str]] = {}
         """The type of each column, by table, when we last looked."""
+        self._marked: set[str] = set()
+        """The tables that have ever had the marker. Their statements name it, and so fail if
+        something else has replaced the table, without costing a round trip.
+        """
         if self.kind == "mysql":
             # This must precede SQLAlchemy's own hook, which chooses its quotes by the SQL mode.
             sa.event.listen(self.sqlalchemy_engine, "connect", _configure_mysql, insert=True)
@@ -236,6 +244,8 @@ class SQLBackend(VerifiedConnections):
             for table, column, type in connection.exec_driver_sql(LIST_COLUMNS[self.kind]):
                 # PostgreSQL quotes some types if it has `quote_all_identifiers`.
                 columns.setdefault(table, {})[column] = type.lower().strip('"')
+                if column == MARKER_COLUMN:  # It never has a value, so any type will do.
+                    columns[table][column] = COLUMN_TYPES["boolean"][self.kind]
             if self.kind == "mysql":
                 comments = connection.exec_driver_sql(LIST_MYSQL_SPELLINGS).scalars()
                 spellings = {comment.lower(): comment for comment in comments}
@@ -250,10 +260,13 @@ class SQLBackend(VerifiedConnections):
                     for column, type in types.items()
                     if type in kinds and self._column(table, column.lstrip("_")) == column
                 }
+        self._marked.update(name for name, fields in tables.items() if MARKER in fields)
         return tables
 
     def _column(self, table: str, field: str) -> str:
         """Return the name of a field's column."""
+        if field == MARKER:
+            return MARKER_COLUMN
         # Older versions of SQLite accepted the names that it now reserves.
         if self._reserved.fullmatch(field) and field not in self._columns.get(table, ()):
             return f"_{field}"
@@ -270,14 +283,17 @@ class SQLBackend(VerifiedConnections):
                 for name, kind in fields.items()
                 if name not in (existing or {})
             }
+            needs_marker = missing.pop(MARKER_COLUMN, None) is not None
             if missing:
                 statements += self._add_columns(table, missing)
-            if not statements:
+            if not statements and not needs_marker:
                 return
             try:
                 with self.transaction() as connection:
                     for statement in statements:
                         connection.exec_driver_sql(statement)
+                    if needs_marker:
+                        self._add_marker(connection, table)
             except self.driver.Error:
                 if self._tables().get(table) == existing:
                     raise
@@ -322,6 +338,21 @@ class SQLBackend(VerifiedConnections):
             statements.append(f"ANALYZE {quote(table)} ({', '.join(map(quote, fields))})")
         return statements
 
+    def _add_marker(self, connection: sa.Connection, table: str) -> None:
+        """Add the marker's column, which has no index, and so needs no pass over the rows."""
+        # All requests queue behind an `ALTER TABLE` that waits for a dump, so give up soon.
+        execute = connection.exec_driver_sql
+        if self.kind == "postgresql":
+            execute("SET LOCAL lock_timeout = '1s'")
+        elif self.kind == "mysql":
+            execute("SET SESSION lock_wait_timeout = 1")
+        try:
+            column = f"{MARKER_COLUMN} {COLUMN_TYPES['boolean'][self.kind]}"
+            execute(f"ALTER TABLE {self._quote(table)} ADD COLUMN {column}")
+        finally:
+            if self.kind == "mysql" and not connection.invalidated:
+                execute("SET SESSION lock_wait_timeout = DEFAULT")
+
     def _create_index(self, table: str, column: str) -> str:
         name = f"{table}.{column}"
         if len(name) > INDEX_NAME_LENGTH:
@@ -336,6 +367,8 @@ class SQLBackend(VerifiedConnections):
 
     def read_many(self, table: str, ids: Sequence[str]) -> list[StoredRow]:
         matches, values = self._id_in(ids)
+        if table in self._marked:
+            matches += f" AND {HAS_MARKER}"
         query = f"SELECT {', '.join(ROW_COLUMNS)} FROM {self._quote(table)} WHERE {matches}"
         return [StoredRow(*row) for row in self.fetch(query, values)]
 
@@ -367,6 +400,9 @@ class SQLBackend(VerifiedConnections):
             fields = tuple((name, type(value)) for name, value in values.items())
             columns = dict(zip(ROW_COLUMNS, astuple(write.row), strict=True))
             columns.update(values)
+            if write.table in self._marked:
+                fields += ((MARKER_COLUMN, bool),)
+                columns[MARKER_COLUMN] = None
             inserts.setdefault((write.table, fields), []).append(columns)
 
         # Each delete matches only the expected version, which makes this a compare-and-set.
@@ -432,13 +468,23 @@ class SQLBackend(VerifiedConnections):
             connection.execute(rows.delete().where(rows.c._id.in_(ids)))
 
     def search(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
+        return self._search(table, query, is_marked=table in self._marked)
+
+    def search_unmarked(self, table: str, query: RowQuery) -> Sequence[StoredRow]:
+        """Like `search`, but also in a table that has lost its marker."""
+        return self._search(table, query, is_marked=False)
+
+    def _search(self, table: str, query: RowQuery, *, is_marked: bool) -> Sequence[StoredRow]:
+        statement = search_query(table, self._for_columns(table, query), is_marked=is_marked)
         with self.connect() as connection:
-            rows = connection.execute(*search_query(table, self._for_columns(table, query))).all()
+            rows = connection.execute(*statement).all()
         return [StoredRow(*row) for row in rows]
 
     def count(self, table: str, query: RowQuery) -> int:
+        query = self._for_columns(table, query)
+        statement = count_query(table, query, is_marked=table in self._marked)
         with self.connect() as connection:
-            return int(connection.scalar(*count_query(table, self._for_columns(table, query))))
+            return int(connection.scalar(*statement))
 
     def _for_columns(self, table: str, query: RowQuery) -> RowQuery:
         """Replace the names of a query's fields with those of their columns."""
@@ -463,6 +509,48 @@ class SQLBackend(VerifiedConnections):
                 # Repeat the condition, in case a row has been rewritten since the query.
                 connection.execute(rows.delete().where(*expired, rows.c._id.in_(ids)))
         return len(ids) == PURGE_BATCH_SIZE
+
+    # The source of a copy.
+
+    @contextmanager
+    def freeze(self, tables: Sequence[str]) -> Iterator[dict[str, tuple[int, int]]]:
+        """Make writers wait, and yield each table's number of rows and the sum of their versions.
+
+        Only the bits in `VERSION_MASK` are added up.
+        """
+        with self.connect() as connection:
+            execute = connection.exec_driver_sql
+            if self.kind == "mysql":
+                # At this level, a locking read also keeps out new rows.
+                execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+                execute("BEGIN")
+            elif self.kind == "postgresql":
+                execute("SET LOCAL statement_timeout = 0")
+                execute(f"SET LOCAL lock_timeout = '{STATEMENT_TIMEOUT}s'")
+                execute("SAVEPOINT unlocked")
+            try:
+                if self.kind == "sqlite":
+                    execute("BEGIN IMMEDIATE")
+                elif self.kind == "postgresql" and tables:
+                    execute(f"LOCK TABLE {', '.join(map(self._quote, tables))} IN SHARE MODE")
+            except sa.exc.DBAPIError as error:
+                # Whoever may only read, as from a standby, can't lock either.
+                code = getattr(error.orig, "sqlstate", getattr(error.orig, "sqlite_errorname", ""))
+                if not re.match("25006|42501|55000|SQLITE_READONLY", code or ""):
+                    raise
+                if self.kind == "postgresql":
+                    execute("ROLLBACK TO unlocked")
+
+            totals = {}
+            for table in tables:
+                versions = f"sum(_version & {VERSION_MASK})"
+                query = f"SELECT count(*), {versions} FROM {self._quote(table)}"
+                if self.kind == "mysql":
+                    unlimited = "/*M! SET STATEMENT max_statement_time = 0 FOR */"
+                    query = f"{unlimited} {query} LOCK IN SHARE MODE"
+                count, total = execute(query).one()
+                totals[table] = (count, int(total or 0))
+            yield totals
 
 
 def _configure_mysql(connection: Any, _: object) -> None:

@@ -9,10 +9,18 @@ from functools import lru_cache
 from types import NoneType
 from typing import Any, Literal, NamedTuple
 
-from microos.db._backend import RowQuery
+from microos.db._backend import MARKER, RowQuery
 from microos.db._sql_connections import sa
 
 ROW_COLUMNS = {"_id": str, "_version": int, "_created": int, "_expires": int, "_data": str}
+
+MARKER_COLUMN = f"_{MARKER}"
+
+HAS_MARKER = f"({MARKER_COLUMN} IS NULL OR 1 = 1)"
+"""A condition that fails the statement if the table lacks the marker, and that planners then drop.
+
+The name has no quotes, because SQLite would take an unknown one for a string.
+"""
 
 PARAMETER_TYPES: Mapping[type, sa.types.TypeEngine[Any]] = {
     str: sa.String(),
@@ -85,13 +93,17 @@ def insert_statement(table: str, fields: Fields) -> sa.Insert:
     return table_clause(table, fields).insert()
 
 
-def count_query(table: str, query: RowQuery) -> tuple[sa.Executable, dict[str, Any]]:
+def count_query(
+    table: str, query: RowQuery, *, is_marked: bool = False
+) -> tuple[sa.Executable, dict[str, Any]]:
     """Return the statement that counts a query's rows, and its parameters."""
     conditions, values = _split(query)
-    return _count_statement(table, conditions, tuple(query.defaults)), values
+    return _count_statement(table, conditions, tuple(query.defaults), is_marked), values
 
 
-def search_query(table: str, query: RowQuery) -> tuple[sa.Executable, dict[str, Any]]:
+def search_query(
+    table: str, query: RowQuery, *, is_marked: bool = False
+) -> tuple[sa.Executable, dict[str, Any]]:
     """Return the statement that selects a query's rows, and its parameters."""
     conditions, values = _split(query)
     values["limit"] = query.limit
@@ -118,7 +130,7 @@ def search_query(table: str, query: RowQuery) -> tuple[sa.Executable, dict[str, 
         type(default),
         remaining_nulls,
     )
-    return _search_statement(table, shape), values
+    return _search_statement(table, shape, is_marked), values
 
 
 def _split(query: RowQuery) -> tuple[_Conditions, dict[str, Any]]:
@@ -151,15 +163,17 @@ def _where(
 
 @lru_cache(1024)
 def _count_statement(
-    table: str, conditions: _Conditions, may_be_null: tuple[str, ...]
+    table: str, conditions: _Conditions, may_be_null: tuple[str, ...], is_marked: bool
 ) -> sa.Executable:
     rows = table_clause(table)
     where = _where(rows, conditions, may_be_null)
+    if is_marked:
+        where.append(sa.literal_column(HAS_MARKER))
     return sa.select(sa.func.count()).select_from(rows).where(*where)
 
 
 @lru_cache(1024)
-def _search_statement(table: str, shape: _SearchShape) -> sa.Executable:
+def _search_statement(table: str, shape: _SearchShape, is_marked: bool) -> sa.Executable:
     """Return a search whose parameters are those of `_where`, `limit`, `default` and the cursor."""
     rows = table_clause(table)
     order = shape.order
@@ -183,6 +197,8 @@ def _search_statement(table: str, shape: _SearchShape) -> sa.Executable:
     sort_keys = [_column(order), rows.c._id] if order else [rows.c._id]
     has_sort_value = [_column(order).is_not(None)] if order else []
     where = [*_where(rows, shape.conditions, others), *has_sort_value, *after_cursor(sort_keys)]
+    if is_marked:
+        where.append(sa.literal_column(HAS_MARKER))
     if not split or shape.remaining_nulls == "none":
         return first_rows(rows.select().where(*where), sort_keys)
 

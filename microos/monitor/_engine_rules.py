@@ -132,10 +132,30 @@ def _check_lost_buckets(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
+def _check_lost_tables(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    lost = {each for node in snapshot.nodes for each in node.symptoms.lost_tables}
+    for database, table in sorted(lost):
+        yield Finding(
+            "lost_table",
+            "critical",
+            kind="cluster",
+            subject=f"{database}.{table}",
+            problem=(
+                f"every operation on the table {table} of the database {database} fails, because "
+                "it has been dropped, or created again without its records"
+            ),
+            advice=(
+                "restore it from a dump; to go on without those records, run "
+                f"`microos db deregister {database} --table {table}`"
+            ),
+        )
+
+
 ENGINE_RULES = (
     _check_engines,
     _check_backends,
     _check_unmoved_buckets,
     _check_lost_buckets,
+    _check_lost_tables,
     _check_outboxes,
 )

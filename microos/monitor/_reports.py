@@ -180,6 +180,7 @@ class HealthReports:
         events: EventLog | None,
         config_values: DeclaredValues,
         unrelayed_outboxes: Callable[[], Sequence[tuple[str, str, str]]],
+        lost_tables: Callable[[], Sequence[tuple[str, str]]],
     ) -> None:
         self._kernel = kernel
         self._discovery = discovery
@@ -191,6 +192,7 @@ class HealthReports:
         self._events = events
         self._config_values = config_values
         self._unrelayed_outboxes = unrelayed_outboxes
+        self._lost_tables = lost_tables
         self._reachability = ReachabilityTester(kernel, routing)
 
         # Each query both serves its endpoint and asks it of the other nodes.
@@ -416,6 +418,7 @@ class HealthReports:
             self._events,
             self._config_values,
             self._unrelayed_outboxes(),
+            self._lost_tables(),
         )
         # Asking a slow disk for its free space would make the whole node look unresponsive.
         is_slow = max(symptoms.sync_latency, symptoms.sync_pending) > DISK_WAIT

@@ -97,6 +97,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """Whether the node has rejected a write because too few voters have data directories."""
     unrelayed_outboxes: Annotated[tuple[tuple[str, str, str], ...], _Bounded] = ()
     """Each outbox table whose rows the node leaves alone, with the reason and the advice."""
+    lost_tables: Annotated[tuple[tuple[str, str], ...], _Bounded] = ()
+    """The database and the name of each served table that has been dropped or replaced."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -109,6 +111,7 @@ def collect_symptoms(
     events: EventLog | None,
     config_values: DeclaredValues,
     unrelayed_outboxes: Sequence[tuple[str, str, str]],
+    lost_tables: Sequence[tuple[str, str]],
 ) -> Symptoms:
     """Return this node's symptoms, without any I/O."""
     clock = kernel.runtime.clock
@@ -144,6 +147,7 @@ def collect_symptoms(
         ambiguous_services=tuple(ambiguous[:ITEMS_MAX]),
         has_lacked_data_dirs=kernel.log.has_lacked_data_dirs,
         unrelayed_outboxes=tuple(unrelayed_outboxes[:ITEMS_MAX]),
+        lost_tables=tuple(lost_tables[:ITEMS_MAX]),
     )
 
 

@@ -430,4 +430,6 @@ def _is_unavailable(error: MicroosError) -> bool:
     # A built-in service passes on the errors of its dependencies, along with its load.
     if isinstance(error, UPSTREAM_ERRORS) and load_of(error) is not None:
         return False
+    if error.reason == "misplaced":
+        return False  # One table or bucket is lost, and the same endpoint still serves the others.
     return isinstance(error, UnavailableError | UncertainError)

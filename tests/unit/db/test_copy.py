@@ -5,17 +5,22 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
+import microos
 from microos.db import RowQuery, copy_database
+from microos.db import _service as service
 from microos.db._database import Database
 from microos.db._messages import TableDefinition
 from microos.db._sql import SQLBackend
 from microos.errors import ConflictError, RejectedError, UnavailableError
+from tests.support.servers.databases import running
 from tests.support.tuning import set_limits
 
 pytestmark = pytest.mark.slow
@@ -96,7 +101,7 @@ def test_a_writer_fails_the_copy_until_it_is_repeated(
     copy_database(source, target)
     assert contents(target) == contents(source)
     with opened(target) as database:
-        assert database.backend.identify("") == source
+        assert database.backend.identify("").startswith(source)
         assert database.read(ORDERS, "f") is not None
 
 
@@ -123,3 +128,127 @@ def test_a_source_that_has_lost_a_table_is_rejected(source: str, target: str) ->
 
     with pytest.raises(RejectedError, match="'orders' has disappeared"):
         copy_database(source, target)
+
+
+@pytest.fixture(
+    params=["sqlite", *(pytest.param(x, marks=pytest.mark.srv) for x in ("postgresql", "mariadb"))]
+)
+def any_source(request: pytest.FixtureRequest, source: str) -> Iterator[str]:
+    if request.param == "sqlite":
+        yield source
+    else:
+        with running(request.param) as server:
+            copy_database(source, server.url)
+            yield server.url
+
+
+@pytest.mark.parametrize("id", ["a", "b"], ids=["insert", "update"])
+def test_no_write_is_acknowledged_behind_the_last_pass_of_a_successful_copy(
+    any_source: str, target: str, id: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    search, identify = SQLBackend.search, SQLBackend.identify
+    last_pages: list[object] = []
+
+    def write_behind(backend: SQLBackend, table: str, query: RowQuery) -> Any:
+        rows = search(backend, table, query)
+        if backend.url == database.backend.url and rows and rows[-1].id == "f":  # type: ignore[attr-defined]
+            last_pages.append(rows)
+            if len(last_pages) == 2:
+                put(database, id)
+        return rows
+
+    def write_at_the_end(backend: SQLBackend, proposed: str) -> str:
+        if str(backend.url) == target:
+            assert not wait([pool.submit(put, database, id)], timeout=0.3).done
+        return identify(backend, proposed)
+
+    monkeypatch.setattr(SQLBackend, "search", write_behind)
+    with opened(any_source) as database, ThreadPoolExecutor(1) as pool:
+        with pytest.raises(ConflictError, match="changed during the copy"):
+            copy_database(any_source, target)
+        database.delete(ORDERS, "a", None)
+        monkeypatch.setattr(SQLBackend, "identify", write_at_the_end)
+        assert copy_database(any_source, target) == {"orders": 5}
+
+
+@pytest.mark.srv
+def test_a_user_who_may_only_read_can_copy(source: str, target: str) -> None:
+    with running("postgresql") as server, closing(SQLBackend(server.url, 1)) as backend:
+        copy_database(source, server.url)
+        with backend.transaction() as connection:
+            connection.exec_driver_sql("CREATE USER reader PASSWORD 'x' IN ROLE pg_read_all_data")
+        reader = backend.url.set(username="reader", password="x")
+        assert copy_database(reader, target) == {"orders": 5}
+
+
+async def test_the_source_is_served_until_its_copy_has_been_and_then_only_if_accepted(
+    source: str, target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "CHECK_INTERVAL", 0.05)
+
+    async def serve(file: str, health: str) -> None:
+        """Let the URL lead to a file, and wait for the result."""
+        previous = node.discovery.instances("db.shop")[0].labels["id"]
+        await node.config.set("file", file)
+        while True:
+            (instance,) = node.discovery.instances("db.shop")
+            is_current = health == "critical" or instance.labels["id"] != previous
+            if instance.health == health and is_current:
+                return
+            await trio.sleep(0.02)
+
+    folder = source.removesuffix("source.db")
+    with trio.fail_after(30.0):
+        async with microos.open() as node:
+            await node.wait_ready()
+            await node.config.set("file", "source")
+            await node.db.serve("shop", folder + "{file}.db")
+            orders = node.db.table("orders", database="shop")
+            copy_database(source, f"{folder}backup.db")
+            await orders.put("g", {"n": 1})
+            copy_database(source, target)
+
+            await serve("target", "passing")
+            await orders.put("h", {"n": 1})
+            for file, problem in [("source", "a copy has replaced"), ("backup", "a different")]:
+                await serve(file, "critical")
+                with pytest.raises(UnavailableError):
+                    await orders.read("b")
+                while problem not in str(await node.monitor.checks()):  # noqa: ASYNC110
+                    await trio.sleep(0.02)
+
+            await node.db.deregister("shop")
+            while node.db.all()[0].health != "passing":  # noqa: ASYNC110 - no event reports this
+                await trio.sleep(0.02)
+            assert await orders.count() == 5
+
+
+async def test_a_copy_is_not_served_beside_its_source(source: str, target: str) -> None:
+    copy_database(source, target)
+    local = microos.Settings.local()
+    with trio.fail_after(30.0):
+        async with microos.open(settings=local.replace(name="old")) as old:
+            await old.wait_ready()
+            await old.db.serve("shop", source)
+            async with microos.open(settings=local.replace(name="new"), seeds=[old.address]) as new:
+                await new.wait_ready()
+                while not new.db.all():  # noqa: ASYNC110 - no event reports this
+                    await trio.sleep(0.02)
+                await new.db.serve("shop", target)
+                await new.db.table("orders", database="shop").put("g", {"n": 1})
+    assert len(contents(source)["orders"]) == 6
+
+
+async def test_a_node_that_learns_of_the_copy_late_does_not_wait_for_its_health_check(
+    source: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "CHECK_INTERVAL", 3600.0)
+    async with microos.open() as node:
+        await node.wait_ready()
+        await node.db.serve("shop", source)
+        orders = node.db.table("orders", database="shop")
+        assert await orders.count() == 5
+        moved = {"shop": service.DatabaseAssignment(f"{source}.1", "other")}
+        await service.assignments(node.config).update(lambda _: moved)
+        with pytest.raises(UnavailableError, match="a copy has replaced"):
+            await orders.count()

@@ -103,7 +103,7 @@ def test_searches_use_the_indexes(backend: SQLBackend) -> None:
         for n in range(RECORDS)
     ]
     with cursor_of(backend) as cursor:
-        cursor.executemany("INSERT INTO orders VALUES (%s, %s, %s, %s, %s, %s, %s)", rows)
+        cursor.executemany("INSERT INTO orders VALUES (%s, %s, %s, %s, %s, %s, %s, NULL)", rows)
         cursor.execute("ANALYZE TABLE orders" if backend.kind == "mysql" else "ANALYZE orders")
 
     executed: list[tuple[Any, ...]] = []

@@ -35,7 +35,7 @@ def backend() -> Iterator[SQLBackend]:
         cursor.execute(
             "WITH RECURSIVE numbers(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers "
             f"WHERE n < {RECORDS - 1}) INSERT INTO orders SELECT printf('o-%06d', n), 1, 1, "
-            f"{NEVER}, json_object('total', n), 'c-' || (n % {CUSTOMERS}), n FROM numbers"
+            f"{NEVER}, json_object('total', n), 'c-' || (n % {CUSTOMERS}), n, NULL FROM numbers"
         )
     yield backend
     backend.close()
@@ -133,7 +133,7 @@ def test_all_expired_records_are_removed_together(backend: SQLBackend) -> None:
     database.count(TableDefinition("sessions", {}), {})
     with cursor_of(backend) as cursor:
         cursor.execute(
-            "INSERT INTO sessions SELECT _id, 1, 1, 1, '' FROM orders ORDER BY _id LIMIT 2500"
+            "INSERT INTO sessions SELECT _id, 1, 1, 1, '', NULL FROM orders ORDER BY _id LIMIT 2500"
         )
 
     database.purge()
@@ -215,4 +215,5 @@ def test_a_column_with_a_name_that_sqlite_now_reserves_stays_in_use() -> None:
 
         assert database.count(TableDefinition("t", {"oid": "integer"}), {"oid": 7}) == 1
         with cursor_of(backend) as cursor:
-            assert cursor.execute("SELECT * FROM t").description[-1][0] == "oid"
+            columns = [each[0] for each in cursor.execute("SELECT * FROM t").description]
+        assert columns[5:] == ["oid", "_microos_marker"]

@@ -1,0 +1,172 @@
+"""A table that something else has created again never reads as empty."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import trio
+
+from microos.db import _service as service
+from microos.db._backend import open_backend
+from microos.db._database import Database
+from microos.db._messages import TableDefinition
+from microos.db._sql import SQLBackend
+from microos.errors import UnavailableError
+from tests.support.servers.databases import running
+from tests.support.servers.index_templates import rest
+from tests.unit.db.test_lost_tables import SERVERS, execute, serving, value_of
+
+pytestmark = pytest.mark.slow
+
+COLUMNS = (
+    "_id varchar(255) PRIMARY KEY, _version bigint NOT NULL, _created bigint NOT NULL, "
+    "_expires bigint NOT NULL, _data text NOT NULL"
+)
+"""Those of a table of format 6."""
+
+
+@pytest.fixture(params=["sqlite", *SERVERS])
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    if request.param == "sqlite":
+        yield f"sqlite:///{tmp_path}/shop.db"
+    else:
+        with running(request.param) as server:
+            yield server.url
+
+
+def create_as_in_format_6(url: str, id: str, *, created: float) -> None:
+    execute(url, f"CREATE TABLE stock ({COLUMNS})")
+    now = int(created * 1e6)
+    execute(url, f"INSERT INTO stock VALUES ('{id}', {now}, {now}, {2**63 - 1}, '7')")
+
+
+async def test_a_table_that_was_created_again_is_unavailable_until_accepted(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "CHECK_INTERVAL", 3600.0)
+    uses: list[Callable[[], Awaitable[object]]] = [
+        lambda: stock.read("book"),
+        lambda: stock.search(),
+        lambda: stock.count(),
+        lambda: stock.create("ink", 1),
+        lambda: stock.delete("book"),
+    ]
+    async with serving(url) as (node, stock):
+        for use in uses:
+            await stock.put("book", 3)
+            execute(url, "DROP TABLE stock")
+            create_as_in_format_6(url, "pen", created=time.time())
+            for _ in range(3):  # That would open the circuit, which all tables share.
+                with pytest.raises(UnavailableError, match=r"created again.*shop --table stock"):
+                    await use()
+            await node.db.deregister("shop", table="stock")
+            assert [record.id for record in await stock.search()] == ["pen"]
+        assert await node.db.tables("shop") == {"stock": {}}
+
+
+async def test_a_table_of_format_6_works_and_so_does_its_old_dump(url: str) -> None:
+    create_as_in_format_6(url, "book", created=time.time() - 60)
+    async with serving(url) as (_, stock):
+        assert await value_of(stock) == 7
+        execute(url, "DROP TABLE stock")
+        create_as_in_format_6(url, "book", created=time.time() - 60)
+        assert await value_of(stock) == 7
+
+    execute(url, "DROP TABLE stock")
+    execute(url, f"CREATE TABLE stock ({COLUMNS})")
+    async with serving(url) as (_, stock):
+        with pytest.raises(UnavailableError, match="created again"):
+            await stock.count()
+
+
+async def test_a_missing_table_needs_its_records_back_and_not_just_its_definition(url: str) -> None:
+    async with serving(url) as (_, stock):
+        await stock.put("book", 3)
+        execute(url, "ALTER TABLE stock RENAME TO dump")
+        with pytest.raises(UnavailableError, match="has disappeared"):
+            await stock.count()
+        execute(url, f"CREATE TABLE stock ({COLUMNS}, _microos_marker boolean)")
+        with pytest.raises(UnavailableError, match="created again"):
+            await stock.count()
+        execute(url, "INSERT INTO stock SELECT * FROM dump")
+        assert await value_of(stock) == 3
+        await stock.delete("book")
+
+    async with serving(url) as (_, stock):
+        assert await stock.count() == 0
+
+
+@pytest.mark.parametrize("kind", SERVERS)
+async def test_a_table_that_a_dump_has_locked_works_without_the_marker(kind: str) -> None:
+    with running(kind) as server, closing(SQLBackend(server.url, 1)) as backend:
+        create_as_in_format_6(server.url, "book", created=time.time())
+        with backend.transaction() as dump:
+            dump.exec_driver_sql("SELECT * FROM stock").all()
+            async with serving(server.url) as (_, stock):
+                assert await value_of(stock) == 7
+
+
+async def test_doctor_names_a_lost_table_that_nobody_uses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "CHECK_INTERVAL", 0.05)
+
+    async def advice(count: int) -> list[str]:
+        with trio.fail_after(30.0):
+            while True:
+                findings = await node.monitor.findings(test_network=True, timeout=30.0)
+                lost = [each.advice for each in findings if each.check == "lost_table"]
+                if len(lost) == count:
+                    return lost
+                await trio.sleep(0.05)
+
+    url = f"sqlite:///{tmp_path}/shop.db"
+    async with serving(url) as (node, stock):
+        await stock.put("book", 3)
+        await node.db.table("prices", int, database="shop").put("book", 995)
+    execute(url, "DROP TABLE prices")
+    execute(url, "DROP TABLE stock")
+    execute(url, f"CREATE TABLE stock ({COLUMNS})")
+
+    async with serving(url) as (node, _):
+        for table, text in zip(("prices", "stock"), await advice(2), strict=True):
+            assert f"`microos db deregister shop --table {table}`" in text
+            await node.db.deregister("shop", table=table)
+        await advice(0)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param(name, marks=(pytest.mark.srv, pytest.mark.java, pytest.mark.xdist_group(name)))
+        for name in ("cassandra", "opensearch", "elasticsearch")
+    ],
+)
+def test_the_other_engines_notice_it_too(kind: str, request: pytest.FixtureRequest) -> None:
+    server = request.getfixturevalue(kind)
+    url = server if kind == "cassandra" else f"{server}/recreated"
+    schema = TableDefinition("recreated", {"n": "integer"})
+    with closing(open_backend(url, 1)) as backend, closing(open_backend(url, 1)) as other:
+        database = Database("shop", backend, time.time)
+        database.write(schema, "a", '{"n":1}', "put", None, None)
+        database.purge()
+        assert database.count(schema, {"n": 1}) == 1
+        if kind == "cassandra":
+            other._execute("DROP TABLE test.recreated")  # type: ignore[attr-defined]
+        else:
+            rest(server, "DELETE", "/recreated-recreated.1")
+        other.prepare("recreated", {"n": "integer"})
+
+        if kind == "cassandra":
+            with pytest.raises(Exception, match="Undefined column"):
+                database.read(schema, "a")
+        database.purge()  # The health check.
+        assert "recreated" in database.catalog.lost
+        with pytest.raises(UnavailableError, match="created again"):
+            database.read(schema, "a")
+        database.catalog.deregister("recreated")
+        assert database.count(schema, {}) == 0
