@@ -137,6 +137,7 @@ class BucketEngines:
                 f"bucket {version.hex()}"
                 for name, version in markers.items()
                 if self.engine_client_of(name) is self._clients_by_url[url]
+                and version != NO_VERSION  # Every bucket without data has that one.
             ]
             self._users_by_url[url] = markers, users
         return users
