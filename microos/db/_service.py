@@ -626,7 +626,7 @@ def build_database_service(
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def count(
-        schema: TableDefinition, where: dict[str, Any], defaults: dict[str, FieldDefault]
+        schema: TableDefinition, where: dict[str, Any], defaults: dict[str, FieldDefault] | None
     ) -> int:
         count_rows = partial(Database.count, where=where, defaults=defaults)
         return await guard.query("count", schema, count_rows, empty=0)

@@ -22,6 +22,7 @@ from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, 
 from microos._admin.registry import GROUPS, AdminCaller, http_operation, operation
 from microos._base import limits
 from microos._node.internals import features_of
+from microos.db._table import with_declared_defaults
 from microos.errors import MicroosError
 
 if TYPE_CHECKING:
@@ -147,7 +148,7 @@ async def search(
         microos db search shop orders 'customer__in=["ann", "bob"]'
         microos db search shop orders 'zip="1010"' --order-by total
     """
-    handle = node.db.table(table, database=database)
+    handle = with_declared_defaults(node.db.table(table, database=database))
 
     # `limit` may exceed the size of a page. An empty cursor starts at the first record.
     remaining = limit
@@ -176,7 +177,7 @@ async def count(
     Example:
         microos db count shop orders customer=ann
     """
-    handle = node.db.table(table, database=database)
+    handle = with_declared_defaults(node.db.table(table, database=database))
     return RecordCount(table, await handle.count(timeout=timeout, **where))
 
 

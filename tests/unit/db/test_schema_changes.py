@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import partial
 from typing import Any
 
 import attrs
@@ -16,8 +17,10 @@ import pydantic
 import pytest
 
 import microos
+from microos._admin.operations import operations
 from microos.db import Table
 from microos.errors import RejectedError
+from tests.support.admin_messages import invoke
 
 pytestmark = pytest.mark.slow
 
@@ -91,6 +94,38 @@ async def test_a_search_finds_what_a_read_returns(order: Any) -> None:
             assert "".join(record.id for record in await orders.search(**where)) == expected
             assert await orders.count(**where) == len(expected)
         assert [id async for id, _ in orders.scan(order_by="boxes")] == list("eabc")
+
+
+@pytest.mark.parametrize("order", [DataclassOrder, StructOrder, AttrsOrder, ModelOrder])
+async def test_an_operator_finds_what_the_application_does(order: Any) -> None:
+    state = "status" if order is StructOrder else "state"
+    async with microos.open() as node:
+        await node.wait_ready()
+        await node.db.serve("shop", "sqlite://")
+        old = node.db.table("orders", OldOrder, database="shop")
+        new = node.db.table("orders", order, database="shop")
+        await old.put("a", OldOrder(5))
+        await new.put("b", order(cents=5, state=State.PAID, weight=2.0))
+        await old.put("c", OldOrder(5))
+
+        async def ids(**arguments: Any) -> str:
+            found = operations()["db.search"].function(
+                node, "shop", "orders", timeout=5.0, **arguments
+            )
+            return "".join([record.id async for record in found])
+
+        count = partial(invoke, node, "db.count", database="shop", table="orders")
+        for where, expected in (({state: "new"}, "ac"), ({"weight__gt": 1}, "abc")):
+            assert await ids(where=where) == expected
+            assert (await count(where=where))["count"] == len(expected)
+        assert await ids(order_by=state) == "acb"
+
+        # Only the application can call a default factory.
+        with pytest.raises(RejectedError, match="'a' lack the field"):
+            await count(where={"boxes": 1})
+
+        # A program's untyped handle reads no defaults, and so it searches without them.
+        assert await node.db.table("orders", database="shop").count(weight=None) == 2
 
 
 async def test_paging_ends_although_a_default_keeps_growing() -> None:
