@@ -104,6 +104,21 @@ class ServedBy(msgspec.Struct, frozen=True):
     """The health status of the database's service on that node."""
 
 
+class ServedDatabases:
+    """The databases that this node serves, for its health reports."""
+
+    def __init__(self) -> None:
+        self._databases: list[ServedDatabase] = []
+
+    def add(self, database: ServedDatabase) -> None:
+        """Include a database, which the node serves until it stops."""
+        self._databases.append(database)
+
+    def lost_tables(self) -> list[tuple[str, str]]:
+        """Return the database and the name of each lost table. This does no I/O."""
+        return [(each.name, table) for each in self._databases for table in each.lost_tables()]
+
+
 class Databases(Handle):
     """Access to the cluster's databases, available as `node.db`.
 
@@ -132,6 +147,7 @@ class Databases(Handle):
         leader_tasks: LeaderTasks,
         owners: OutboxOwners,
         primaries: Primaries,
+        served: ServedDatabases,
         *,
         offer: Callable[[Service], None],
     ) -> None:
@@ -149,10 +165,10 @@ class Databases(Handle):
         self._primaries = primaries
         self._leader_tasks = leader_tasks
         self._owners = owners
+        self._served = served
 
         self._reserved_names: set[str] = set()
         """The names of the databases that this node serves, or is about to."""
-        self._served: list[ServedDatabase] = []
         self._outboxes: dict[str, Outbox] = {}
         """The outboxes whose relay has been started, by `ApplicationOutbox.name`."""
 
@@ -300,13 +316,9 @@ class Databases(Handle):
         self._close_with_node(database)
         self._kernel.telemetry.add_queues(database.queues)
         self._offer_service(service)
-        self._served.append(database)
+        self._served.add(database)
         self._kernel.tasks.spawn(database.watch_for_copy)
         database.announce()
-
-    def _lost_tables(self) -> list[tuple[str, str]]:
-        """Return the database and the name of each lost table, for `doctor`. This does no I/O."""
-        return [(each.name, table) for each in self._served for table in each.lost_tables()]
 
     def _primary_check(self, name: str) -> PrimaryCheck:
         return self._primaries.check_for(f"database {name}", f"microos db deregister {name}")
