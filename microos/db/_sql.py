@@ -224,7 +224,8 @@ class SQLBackend(VerifiedConnections):
     def time(self) -> float | None:
         if self.kind not in READ_TIME:
             return None
-        with self.connect() as connection:
+        # The health check asks before the cluster has accepted a new ID, such as that of a copy.
+        with self.any_database(), self.connect() as connection:
             return float(connection.exec_driver_sql(READ_TIME[self.kind]).scalar_one())
 
     # Tables.
