@@ -305,7 +305,8 @@ async def move(
     Args:
         durable: Create a durable bucket in the cluster. This is implied if it was durable there.
         overwrite: Replace keys that have another value at the destination. By default, they are
-            left in both places, and the command fails.
+            left in both places, and the command fails. If the engine has the bucket from before a
+            discard or a restore, this deletes all of its keys there first.
         discard: Move nothing, and use the bucket as it is at the destination, because the other
             keys are outdated or lost. With `engine`, this deletes the cluster's keys, keeps the
             engine's, and accepts a server that you have restored or replaced.

@@ -497,12 +497,14 @@ class DeclareDurableBucket(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class RecordBucketMarker(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Record a marker for a bucket that has none, or with None, forget the one that it has."""
+    """Record a bucket's marker, or with None, forget the one that it has."""
 
     bucket: _Bucket
     location: _Location | None
     """The location that the bucket must have, which is None for an in-memory one."""
     marker: _Version | None
+    replaces: _Version | None = None
+    """A bucket that has a marker keeps it, unless it is this one."""
 
 
 class ReleaseDurableBuckets(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -549,7 +551,7 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         """The location of each of those buckets whose keys aren't all in the cluster."""
         self.markers: dict[str, bytes] = {}
         """The version of the marker (`kv/_engines/markers.py`) of each of those, and of each
-        other bucket whose move hasn't finished. It is replaced, never mutated."""
+        other bucket whose move is unfinished or discarded. It is replaced, never mutated."""
         self.departures = 0
         """Increases whenever a bucket may have left an engine. It isn't replicated."""
 
@@ -601,8 +603,11 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
     def _record_marker(self, command: RecordBucketMarker) -> None:
         if command.marker is None:
             self._set_marker(command.bucket, None)
+        elif command.bucket in self.markers:
+            if self.markers[command.bucket] == command.replaces:
+                self._set_marker(command.bucket, command.marker)
         elif len(self.markers) < limits.KV_DURABLE_BUCKETS_MAX:
-            self._set_marker(command.bucket, self.markers.get(command.bucket, command.marker))
+            self._set_marker(command.bucket, command.marker)
         else:
             raise LimitError(
                 "too many moves of buckets are unfinished; finish them", reason="count"

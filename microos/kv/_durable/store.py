@@ -389,10 +389,15 @@ class DurableStore:
         await self._kernel.log.execute(DurableStateMachine, command, timeout=wait)
 
     async def record_marker(
-        self, bucket: str, location: str | None, marker: bytes | None, deadline: float
+        self,
+        bucket: str,
+        location: str | None,
+        marker: bytes | None,
+        deadline: float,
+        replaces: bytes | None = None,
     ) -> None:
         """Commit a `RecordBucketMarker`, and wait until our own copy has it."""
-        await self._change_names(RecordBucketMarker(bucket, location, marker), deadline)
+        await self._change_names(RecordBucketMarker(bucket, location, marker, replaces), deadline)
         await self.current_location(bucket, deadline)
 
     async def require_on_engine(

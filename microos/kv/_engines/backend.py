@@ -25,6 +25,21 @@ class BucketMarker(NamedTuple):
     version: bytes
 
 
+class MarkerValue(msgspec.Struct, frozen=True, array_like=True):
+    previous: bytes | None = None
+    """The version that the marker had before it was sealed."""
+    tokens: frozenset[bytes] = frozenset()
+    """The values that its witnesses may have (`redis_witnesses.py`), or none if it has none."""
+
+    @staticmethod
+    def decode(value: bytes) -> MarkerValue:
+        decoded = _decode_marker(value)  # In format 6 and earlier, every marker's value is True.
+        return decoded if isinstance(decoded, MarkerValue) else MarkerValue()
+
+
+_decode_marker = msgspec.msgpack.Decoder(MarkerValue | bool).decode
+
+
 def missing_marker_error(bucket: str) -> UnavailableError:
     return UnavailableError(
         f"the cluster has recorded which data belongs to bucket {bucket!r}, but the server in this "
@@ -85,6 +100,23 @@ class BucketBackend(Protocol):
     """How many batches the workers may run concurrently, if connections are scarce."""
     checks_markers: bool = False
     """Whether it heeds `BackendWrite.marker`, which takes an atomic operation on two keys."""
+
+    @property
+    def has_witnesses(self) -> bool:
+        """Whether some keys can be lost while a marker remains. See `redis_witnesses.py`."""
+        return False
+
+    def witness_of(self, name: bytes) -> bytes:
+        """Return the name of the witness that would be lost along with a key."""
+        raise NotImplementedError
+
+    def read_witnesses(self, *, fills: bool = False) -> frozenset[bytes]:
+        """Return the tokens of all witnesses, which is empty for one that is missing.
+
+        Args:
+            fills: Whether to give the missing ones a new token first.
+        """
+        raise NotImplementedError
 
     def ping(self) -> None:
         """Check the engine as `EngineMonitor.add` describes, and update the attributes."""

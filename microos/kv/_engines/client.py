@@ -10,7 +10,8 @@ both the thread switch and the round trip over dozens of operations. A caller th
 nothing to amortize them over, so it makes the round trip itself if the backend allows that.
 
 A request with a marker (`markers.py`) ends with a read of that key, and fails unless it is there.
-Most backends check it as part of each write instead, so that a wrong server isn't changed.
+Most backends check it as part of each write instead, so that a wrong server isn't changed. On Redis
+Cluster, the same pipeline also reads the witness of each key (`redis_witnesses.py`).
 
 A version is the Unix time in microseconds followed by 64 random bits. Versions are therefore never
 reused, even after a key has been deleted or the engine has lost its data.
@@ -34,6 +35,7 @@ import trio
 
 from microos._base import limits
 from microos._base.addresses.urls import engine_kind, redact_urls
+from microos._base.encoding.codec import encode
 from microos._base.failures.engine_errors import connection_error
 from microos._base.python.extras import missing_extra
 from microos._kernel.calls.data_path import DataPath
@@ -54,6 +56,7 @@ from microos.kv._engines.backend import (
     BackendResult,
     BackendWrite,
     BucketMarker,
+    MarkerValue,
     OrderedBackend,
     UnorderedBackend,
     VolatileName,
@@ -61,7 +64,7 @@ from microos.kv._engines.backend import (
 )
 from microos.kv._engines.primaries import PrimaryCheck
 from microos.kv._memory.coordinator import stopped_error
-from microos.ring.entry import version_of
+from microos.ring.entry import value_of, version_of
 from microos.settings import Settings
 
 MARKERS_BUCKET = "microos.durable"
@@ -120,6 +123,10 @@ class _Ping(_BucketRequest, frozen=True):
     """Has the backend find out about its server, and returns nothing."""
 
 
+class EngineWitnesses(_BucketRequest, frozen=True):
+    """Returns the result of `BucketBackend.read_witnesses`."""
+
+
 EngineRequest = EngineRead | EngineWrite | EngineScan
 
 
@@ -170,6 +177,9 @@ class EngineClient:
         """The names of the buckets, and the time until which they may be reused."""
         self._last_found: dict[str, BucketMarker] = {}
         """Each bucket's marker, if the last read of it has found it."""
+        self._lost_witnesses: dict[str, bytes] = {}
+        """For each bucket that has lost a part of its keys, a witness that has shown it."""
+        self._enlisting = threading.Lock()
         self._is_closed = False
         self._random = Random()  # Applications may give the global generator a fixed seed.
         kernel.tasks.on_start(self._run_workers)
@@ -186,7 +196,7 @@ class EngineClient:
                 queue.put(None)
 
     async def run(
-        self, path: DataPath | None, request: EngineRequest, wait: float
+        self, path: DataPath | None, request: EngineRequest | EngineWitnesses, wait: float
     ) -> list[BackendResult]:
         """Run a request from a data path or the node's thread, and return each key's result."""
         kernel = self._kernel
@@ -215,13 +225,13 @@ class EngineClient:
         # A write that has to be checked afterward may change the wrong server, and is uncertain
         # then. Look first, unless the marker was there a moment ago.
         marker = request.marker
-        is_unchecked = isinstance(request, EngineWrite) and self._must_read_marker(request)
-        if marker and is_unchecked and self._last_found.get(marker.bucket) != marker:
+        if marker and isinstance(request, EngineWrite) and self._must_look_first(request, marker):
             deadline = kernel.runtime.clock.now() + wait
-            probe = EngineRead(request.bucket, request.is_durable, (b"",), marker=marker)
-            (result,) = await self._submit(path, probe, wait)
-            if isinstance(result, MicroosError):
-                raise result
+            keys = [key for key, _ in request.values] if backend.has_witnesses else [b""]
+            probe = EngineRead(request.bucket, request.is_durable, keys, marker=marker)
+            for result in await self._submit(path, probe, wait):
+                if isinstance(result, MicroosError):
+                    raise result
             wait = max(0.0, deadline - kernel.runtime.clock.now())
 
         is_blocking = path is not None and isinstance(path.scheduler, BlockingScheduler)
@@ -235,12 +245,17 @@ class EngineClient:
                 raise self._timeout_error(request, wait, is_unsent=False) from None
         return await self._submit(path, request, wait)
 
+    def _must_look_first(self, request: EngineWrite, marker: BucketMarker) -> bool:
+        return self._must_read_marker(request) and (
+            self._last_found.get(marker.bucket) != marker or marker.bucket in self._lost_witnesses
+        )
+
     async def _submit(
-        self, path: DataPath | None, request: EngineRequest | _Ping, wait: float
+        self, path: DataPath | None, request: _BucketRequest, wait: float
     ) -> list[BackendResult]:
         """Queue a request for the workers, and wait for its results."""
         kernel = self._kernel
-        queue = self._scans if isinstance(request, EngineScan | _Ping) else self._jobs
+        queue = self._jobs if isinstance(request, EngineRead | EngineWrite) else self._scans
         if queue.qsize() >= limits.KV_ENGINE_QUEUE_MAX:
             raise OverloadedError(
                 f"too many operations are waiting for {self._setting}; reduce concurrency"
@@ -311,17 +326,16 @@ class EngineClient:
         """Run the queued jobs in batches, until the queue yields None."""
         job = self._jobs.get()
         while job is not None:
-            ends: list[tuple[_Job, int, bool]] = []
+            ends: list[tuple[_Job, int, int]] = []
             operations: list[BackendOperation] = []
             # Add the jobs that are already queued to the batch, without waiting for more.
             with suppress(Empty):
                 while job is not None:
                     if job.claim():  # Otherwise its caller has given up, and it mustn't be sent.
                         operations += _operations_of(job.request, self._random)
-                        reads_marker = self._must_read_marker(job.request)
-                        if reads_marker:
-                            operations.append(job.request.marker.name)
-                        ends.append((job, len(operations), reads_marker))
+                        checks = self._checks_of(job.request)
+                        operations += checks
+                        ends.append((job, len(operations), len(checks)))
                     if len(operations) >= limits.KV_BULK_KEYS:
                         break
                     job = self._jobs.get_nowait()
@@ -334,13 +348,23 @@ class EngineClient:
         is_checked = isinstance(request, EngineWrite) and self.backend.checks_markers
         return request.marker is not None and not is_checked
 
+    def _checks_of(self, request: EngineRead | EngineWrite) -> Sequence[bytes]:
+        """Return what to read after a request: any witnesses of its keys, and then its marker."""
+        if request.marker is None or not self._must_read_marker(request):
+            return ()
+        if not self.backend.has_witnesses:
+            return (request.marker.name,)
+        prefix = _prefix_of(request.bucket)
+        keys = request.keys if isinstance(request, EngineRead) else [k for k, _ in request.values]
+        return [*(self.backend.witness_of(prefix + key) for key in keys), request.marker.name]
+
     def _execute(
-        self, operations: list[BackendOperation], ends: list[tuple[_Job, int, bool]]
+        self, operations: list[BackendOperation], ends: list[tuple[_Job, int, int]]
     ) -> None:
         """Run a batch.
 
         Args:
-            ends: Each job, the index after its last operation, and whether that reads its marker.
+            ends: Each job, the index after its last operation, and how many of those are checks.
         """
         try:
             results = self.backend.execute(operations)
@@ -352,29 +376,87 @@ class EngineClient:
         # Group the outcomes by their callers' threads, so that each is woken only once.
         finished: dict[Any, list[tuple[_Job, object]]] = {}
         start = 0
-        for job, end, reads_marker in ends:
-            own = results[start:end]
-            if reads_marker and (problem := self._marker_problem(job.request, own.pop())):
-                own = [each if _is_definite(each) else problem for each in own]
+        for job, end, check_count in ends:
+            own = results[start : end - check_count]
+            if check_count:
+                checks = slice(end - check_count, end)
+                own = self._verified(job.request, own, operations[checks], results[checks])
             finished.setdefault(job.post, []).append((job, own))
             start = end
         for post, outcomes in finished.items():
             post(partial(_settle, outcomes))
 
-    def _marker_problem(self, request: EngineRequest, found: BackendResult) -> MicroosError | None:
-        """Return why a request's results don't count, given the read of its marker after it."""
+    def _verified(
+        self,
+        request: EngineRead | EngineWrite,
+        results: list[BackendResult],
+        names: Sequence[Any],
+        checks: list[BackendResult],
+    ) -> list[BackendResult]:
+        """Replace the results that don't count with errors, given the reads of `_checks_of`."""
         marker = request.marker
         assert marker is not None
-        if not isinstance(found, MicroosError) and version_of(found) == marker.version:
+        *witnesses, found = checks
+        problems: list[MicroosError | None] = [None] * len(results)
+        try:
+            tokens = self._require_marker(marker, found)
+        except MicroosError as error:
+            problems = [error] * len(results)
+        except Exception as error:  # A bug in the client library must not kill the worker.
+            problems = [self._internal_error(error, is_read=True)] * len(results)
+        else:
+            for index, witness in enumerate(witnesses if tokens else ()):
+                if isinstance(witness, MicroosError):
+                    problems[index] = witness
+                elif version_of(witness) not in tokens:
+                    problems[index] = missing_marker_error(marker.bucket)
+                    self._lost_witnesses[marker.bucket] = names[index]
+                elif self._lost_witnesses.get(marker.bucket) == names[index]:
+                    self._lost_witnesses.pop(marker.bucket, None)
+
+        for index, problem in enumerate(problems):
+            if problem is None or _is_definite(results[index]):
+                continue
+            results[index] = problem
+            if isinstance(request, EngineWrite):
+                results[index] = UncertainError(
+                    f"bucket {marker.bucket!r}: the write may have been applied, but the server "
+                    "may have lost the bucket's data; read the key"
+                )
+        return results
+
+    def _require_marker(self, marker: BucketMarker, found: BackendResult) -> frozenset[bytes]:
+        """Raise unless a read has found this marker, and return the tokens that it had then."""
+        if not isinstance(found, bytes) or version_of(found) != marker.version:
+            self._last_found.pop(marker.bucket, None)
+            raise _problem_of(marker, found)
+        tokens: frozenset[bytes] = frozenset()
+        if self.backend.has_witnesses:
+            tokens = MarkerValue.decode(value_of(found)).tokens
+            if not tokens:
+                self._enlist_witnesses(marker)
+        if self._last_found.get(marker.bucket) != marker:
+            self._lost_witnesses.pop(marker.bucket, None)
             self._last_found[marker.bucket] = marker
-            return None
-        self._last_found.pop(marker.bucket, None)
-        if isinstance(request, EngineWrite):
-            return UncertainError(
-                f"bucket {marker.bucket!r}: the write may have been applied, but the server may "
-                "have lost the bucket's data; read the key"
-            )
-        return found if isinstance(found, MicroosError) else missing_marker_error(marker.bucket)
+        return tokens
+
+    def _enlist_witnesses(self, marker: BucketMarker) -> None:
+        """List the tokens in a marker that is new, of format 6, or from a standalone server.
+
+        The marker keeps its version, which the cluster may have recorded.
+        """
+        with self._enlisting:
+            (found,) = self.backend.execute([marker.name])
+            if not isinstance(found, bytes) or version_of(found) != marker.version:
+                raise _problem_of(marker, found)
+            value = MarkerValue.decode(value_of(found))
+            if value.tokens:  # Another worker or process was first.
+                return
+            value = MarkerValue(value.previous, self.backend.read_witnesses(fills=True) - {b""})
+            write = BackendWrite(marker.name, encode(value), marker.version, 0, marker.version)
+            (result,) = self.backend.execute([write])
+            if isinstance(result, MicroosError):
+                raise UnavailableError(f"bucket {marker.bucket!r} isn't ready yet: {result}")
 
     def _work_on_scans(self) -> None:
         while (job := self._scans.get()) is not None:
@@ -384,11 +466,15 @@ class EngineClient:
                     continue
                 if isinstance(job.request, _Ping):
                     outcome = self._ping_once()
+                elif isinstance(job.request, EngineWitnesses):
+                    outcome = list(self.backend.read_witnesses())
                 else:
                     outcome = self._scan(job) if job.request.bucket else self._list_buckets()
                     if marker := job.request.marker:
                         (found,) = self.backend.execute([marker.name])
-                        outcome = self._marker_problem(job.request, found) or outcome
+                        tokens = self._require_marker(marker, found)
+                        if tokens and not self.backend.read_witnesses() <= tokens:
+                            raise missing_marker_error(marker.bucket)
             except MicroosError as error:
                 outcome = error
             except Exception as error:
@@ -466,13 +552,17 @@ def marker_of(bucket: str, version: bytes) -> BucketMarker:
     return BucketMarker(bucket, _prefix_of(MARKERS_BUCKET) + bucket.encode(), version)
 
 
+def _problem_of(marker: BucketMarker, found: BackendResult) -> MicroosError:
+    return found if isinstance(found, MicroosError) else missing_marker_error(marker.bucket)
+
+
 def _is_definite(result: BackendResult) -> bool:
     """Return whether a result is an error that says nothing about the stored data."""
     return isinstance(result, MicroosError) and not isinstance(result, ConflictError)
 
 
-def _has_one_key(request: EngineRequest) -> TypeGuard[EngineRead | EngineWrite]:
-    if isinstance(request, EngineScan):
+def _has_one_key(request: _BucketRequest) -> TypeGuard[EngineRead | EngineWrite]:
+    if not isinstance(request, EngineRead | EngineWrite):
         return False
     return len(request.keys if isinstance(request, EngineRead) else request.values) == 1
 

@@ -18,24 +18,36 @@ from msgspec.structs import replace
 
 from microos._base.encoding.codec import encode
 from microos.errors import ConflictError, MicroosError, UnavailableError, UncertainError
-from microos.kv._engines.client import MARKERS_BUCKET, EngineClient, EngineRead, EngineWrite
+from microos.kv._engines.backend import MarkerValue, missing_marker_error
+from microos.kv._engines.client import (
+    MARKERS_BUCKET,
+    EngineClient,
+    EngineRead,
+    EngineWitnesses,
+    EngineWrite,
+)
 from microos.ring.entry import NO_VERSION, value_of, version_of
+
+DISCARDED = NO_VERSION
+"""Recorded instead of a version once an operator has given up a bucket's keys on the engine."""
 
 
 class FoundMarker(NamedTuple):
     version: bytes
-    value: bytes
+    previous: bytes | None
+    is_whole: bool
+    """False if some shards have lost their part of the bucket."""
 
     def continues(self, recorded: bytes) -> bool:
         """Return whether this is the recorded marker, or what `BucketMarkers.seal` made of it."""
-        return self.version == recorded or self.value == encode(recorded)
+        return self.is_whole and recorded in (self.version, self.previous)
 
 
 class BucketMarkers:
     """The markers on one engine. Its methods run in the node's thread."""
 
     def __init__(self, engine_client: EngineClient) -> None:
-        self._engine_client = engine_client
+        self.engine_client = engine_client
         self.kind = engine_client.kind
         self.primary = engine_client.primary
         self.unrecorded: dict[str, tuple[int, bytes | None]] = {}
@@ -45,27 +57,44 @@ class BucketMarkers:
     @property
     def are_kept(self) -> bool:
         """Whether the server keeps its keys, so that a missing marker is news of a loss."""
-        backend = self._engine_client.backend
+        backend = self.engine_client.backend
         return not (backend.evicts or backend.volatility)
 
     async def find(self, bucket: str, wait: float) -> FoundMarker | None:
-        request = EngineRead(MARKERS_BUCKET, False, (bucket.encode(),), subject=bucket)
-        entry = await self._run(bucket, request, wait)
-        return None if entry is None else FoundMarker(version_of(entry), value_of(entry))
+        (found,) = await self._find_all([bucket], wait)
+        return found
 
     async def missing(self, recorded: Mapping[str, bytes], wait: float) -> list[str]:
-        """Return those of the buckets whose markers don't have these versions here."""
-        if not recorded:
+        """Return those of the buckets whose data isn't all here, under these versions."""
+        buckets = [bucket for bucket, version in recorded.items() if version != DISCARDED]
+        if not buckets:
             return []
-        request = EngineRead(MARKERS_BUCKET, False, [bucket.encode() for bucket in recorded])
-        missing = []
-        results = await self._engine_client.run(None, request, wait)
-        for (bucket, version), result in zip(recorded.items(), results, strict=True):
-            if isinstance(result, MicroosError):
-                raise result
-            if version_of(result) != version:
-                missing.append(bucket)
-        return missing
+        return [
+            bucket
+            for bucket, found in zip(buckets, await self._find_all(buckets, wait), strict=True)
+            if found is None or found.version != recorded[bucket] or not found.is_whole
+        ]
+
+    async def _find_all(self, buckets: list[str], wait: float) -> list[FoundMarker | None]:
+        subject = buckets[0] if len(buckets) == 1 else ""
+        request = EngineRead(MARKERS_BUCKET, False, [*map(str.encode, buckets)], subject=subject)
+        markers: list[FoundMarker | None] = []
+        tokens = None
+        for entry in await self.engine_client.run(None, request, wait):
+            if isinstance(entry, MicroosError):
+                raise entry
+            if entry is None:
+                markers.append(None)
+                continue
+            value = MarkerValue.decode(value_of(entry))
+            is_whole = True
+            if value.tokens and self.engine_client.backend.has_witnesses:
+                if tokens is None:
+                    survey = EngineWitnesses(MARKERS_BUCKET, False, subject=subject)
+                    tokens = await self.engine_client.run(None, survey, wait)
+                is_whole = value.tokens.issuperset(tokens)
+            markers.append(FoundMarker(version_of(entry), value.previous, is_whole))
+        return markers
 
     async def add(
         self, bucket: str, wait: float, *, is_durable: bool, is_evictable: bool = True
@@ -74,7 +103,7 @@ class BucketMarkers:
 
         This fails if the server is unfit for keys with these properties.
         """
-        request = _write_of(bucket, encode(True), NO_VERSION)
+        request = _write_of(bucket, encode(MarkerValue()), NO_VERSION)
         request = replace(request, is_durable=is_durable, is_evictable=is_evictable)
         while True:
             try:
@@ -87,7 +116,12 @@ class BucketMarkers:
         self, bucket: str, version: bytes, wait: float, *, is_durable: bool = False
     ) -> bytes:
         """Return a marker's new version, which makes the operations that are under way fail."""
-        request = _write_of(bucket, encode(version), version)
+        read = EngineRead(MARKERS_BUCKET, False, (bucket.encode(),), subject=bucket)
+        entry = await self._run(bucket, read, wait)
+        if entry is None:
+            raise missing_marker_error(bucket)
+        tokens = MarkerValue.decode(value_of(entry)).tokens
+        request = _write_of(bucket, encode(MarkerValue(version, tokens)), version)
         return await self._write(replace(request, is_durable=is_durable), wait)
 
     async def remove(self, bucket: str, wait: float) -> None:
@@ -102,7 +136,7 @@ class BucketMarkers:
         self, bucket: str, request: EngineRead | EngineWrite, wait: float
     ) -> bytes | None:
         try:
-            (result,) = await self._engine_client.run(None, request, wait)
+            (result,) = await self.engine_client.run(None, request, wait)
             if isinstance(result, MicroosError):
                 raise result
         except UncertainError as error:  # The caller's own operation hasn't begun.

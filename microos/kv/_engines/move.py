@@ -15,19 +15,29 @@ doesn't matter if either end has been restored meanwhile. Keys that the last ste
 outdated, and every move begins by deleting them. The log says where they may be: in the cluster if
 the location is an engine, and on the engine if it is the cluster but a marker is still recorded.
 
-Nothing stops the writers of an in-memory bucket. So each of its keys is deleted as soon as it has
-been copied, unless it has changed, and the move ends with a pass over the source that finds no key.
+Nothing stops the writers of an in-memory bucket, so it moves in rounds, until one finds no key:
+
+    note and copy every key ─▶ for each batch: release ─▶ seal ─▶ delete the source's keys
+
+Until a key's note (`move_notes.py`) says that it is released, the source is what counts. If a
+writer changes or deletes it there, its copy is withdrawn. Sealing the marker before each deletion
+rules out every dump that is older than the release. A resumed move seals it too, which stops an
+earlier one that is still running. It then completes the releases, and withdraws all other copies.
+
+Keys that an operator has discarded on the engine stay there, because it may be gone. The log says
+so (`DISCARDED`), and a later move to the engine deletes them instead of adding to them.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from microos._base.failures.exceptions import MultiStepChange
 from microos._base.types import Version
@@ -44,7 +54,16 @@ from microos.kv._durable.bucket import DurableBucket
 from microos.kv._durable.state_machine import CLUSTER
 from microos.kv._engines.backend import missing_marker_error
 from microos.kv._engines.bucket import EngineBucket
-from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
+from microos.kv._engines.markers import DISCARDED
+from microos.kv._engines.move_notes import CopyNote, CopyNotes
+from microos.ring.entry import (
+    VERSION_SIZE,
+    expiry_of,
+    is_tombstone,
+    value_of,
+    version_to_int,
+    visible_version_of,
+)
 from microos.ring.scan import ScanPage
 
 CONCURRENCY = 32
@@ -62,9 +81,9 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
     is_durable = await store.current_location(name, deadline(wait)) is not None
     if not to_engine:  # The engine may be gone, so we leave its keys alone.
         if is_durable:
-            await store.relocate(name, CLUSTER, wait)
-        elif name in store.declared.markers:
-            await store.record_marker(name, None, None, deadline(wait))
+            await store.relocate(name, CLUSTER, wait, DISCARDED)
+        elif recorded := store.declared.markers.get(name):
+            await store.record_marker(name, None, DISCARDED, deadline(wait), recorded)
         else:
             raise RejectedError(
                 f"bucket {name!r} is neither durable nor being moved; check its name"
@@ -74,8 +93,9 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
     # The marker comes first, so that nothing is deleted in favor of an engine that is unusable.
     markers = buckets.markers_of(name)
     is_known = is_durable or name in store.declared.markers
+    found = None
     try:
-        await markers.find(name, wait)
+        found = await markers.find(name, wait)
     except UnavailableError:
         if not markers.primary.is_refusing:
             raise
@@ -86,6 +106,9 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
         pages = [await each._scan_page(b"", b"", wait) for each in (source, destination)]
         if not any(page.names for page in pages):
             raise _no_keys_error(name)
+    await CopyNotes(markers.engine_client, name, wait).clear()
+    if found is not None and not found.is_whole:
+        await markers.remove(name, wait)
     marker = await markers.add(name, wait, is_durable=is_durable)
     if is_durable:
         await store.relocate(name, markers.kind, wait, marker if markers.are_kept else None)
@@ -113,6 +136,7 @@ class BucketMove:
         self._name = name
         self._to_engine = to_engine
         self._markers = buckets.markers_of(name)
+        self._notes = CopyNotes(self._markers.engine_client, name, wait)
         self._engine = self._markers.kind
         self._both_ends = f"{CLUSTER} and {self._engine}"
         self._declared = buckets.durable.declared
@@ -150,13 +174,20 @@ class BucketMove:
         if location == self._engine or (location == CLUSTER and self._is_marker_recorded()):
             self._has_keys_to_copy = not self._has_arrived()
             await self._delete_leftovers(location)
-        if location == CLUSTER and self._to_engine and not self._overwrite:
-            await self._reject_former_home()
+        if self._to_engine and await self._has_outdated_keys(location):
+            await self._clear_former_home(location)
+        if location is None and self._is_marker_recorded() and not self._is_durable:
+            await self._close_source()
+            with self._change:
+                await self._advance_marker()
+            await self._for_noted_keys(self._take_over)
+        elif location is None:  # Any notes are those of a move that was given up.
+            await self._notes.clear()
 
     async def _find_marker(self) -> bytes | None:
         """Return the version of the engine's marker, or raise if this is the wrong server."""
         found = await self._markers.find(self._name, self._wait)
-        recorded = self._declared.markers.get(self._name)
+        recorded = self._recorded_marker()
         location = self._declared.location_of(self._name)
         if recorded is not None:
             is_right = found is not None and found.continues(recorded)
@@ -192,14 +223,16 @@ class BucketMove:
         deadline = self._buckets.driver.deadline_after
         is_durable = await store.current_location(name, deadline(wait)) is not None
 
+        replaced = self._declared.markers.get(name)
         await self._find_marker()
         marker = await self._markers.add(
             name, wait, is_durable=is_durable and self._to_engine, is_evictable=not self._to_engine
         )
-        recorded = self._declared.markers.get(name, marker)
+        recorded = self._recorded_marker() or marker
         self._change.progress = "the move has begun"
         if not is_durable:
-            await store.record_marker(name, None, recorded, deadline(wait))
+            await self._find_marker()  # A new marker must not take the place of a lost one.
+            await store.record_marker(name, None, marker, deadline(wait), replaced)
         else:
             await store.relocate(name, self._both_ends, wait, recorded)
             await store.seal(name, True, wait)
@@ -208,10 +241,17 @@ class BucketMove:
         # This catches a loss before `add`, and a move that has begun on another server.
         if await self._find_marker() != marker:
             raise missing_marker_error(name)
-        self._marker = self._external.marker_of_move = marker
+        self._require_marker(marker)
+
+    def _require_marker(self, marker: bytes) -> None:
+        self._marker = self._external.marker_of_move = self._notes.marker = marker
+
+    def _recorded_marker(self) -> bytes | None:
+        recorded = self._declared.markers.get(self._name)
+        return None if recorded == DISCARDED else recorded
 
     def _is_marker_recorded(self) -> bool:
-        return self._name in self._declared.markers
+        return self._recorded_marker() is not None
 
     def _is_source_closed(self) -> bool:
         # A concurrent move that finishes opens the bucket again.
@@ -226,16 +266,27 @@ class BucketMove:
             return not self._is_marker_recorded()
         return location == (self._engine if self._to_engine else CLUSTER)
 
-    async def _reject_former_home(self) -> None:
-        """After a restore, the cluster has old keys, and moving them would undo later writes."""
-        if await self._markers.find(self._name, self._wait):
+    async def _has_outdated_keys(self, location: str | None) -> bool:
+        """Return whether the engine has the bucket from another time than the cluster."""
+        has_marker = await self._markers.find(self._name, self._wait) is not None
+        if self._declared.markers.get(self._name) != DISCARDED:
+            return has_marker and location == CLUSTER
+        return has_marker or bool((await self._external._scan_page(b"", b"", self._wait)).names)
+
+    async def _clear_former_home(self, location: str | None) -> None:
+        """Delete the engine's keys, if told to. After a restore, they may be the newer ones."""
+        if not self._overwrite:
             move = f"microos kv move {self._name} engine"
             raise ConflictError(
                 f"bucket {self._name!r} has been on {self._engine} before, so one side is "
                 "outdated, and nothing was moved. If you have restored a backup from before its "
                 f"move, keep the engine's keys with `{move} --discard`. If the cluster's keys are "
-                f"the newer ones, write them over the engine's with `{move} --overwrite`"
+                f"the newer ones, replace all of the engine's with `{move} --overwrite`"
             )
+        with self._change:
+            self._change.progress = "the engine's outdated keys are being deleted"
+            await self._retire_engine_keys(location)
+            await self._markers.remove(self._name, self._wait)
 
     async def move_batch(self) -> bool:
         """Move the next keys, or return False if there are none left."""
@@ -250,7 +301,7 @@ class BucketMove:
                 if self._is_durable:  # Its only pass must begin after the last write.
                     self._rewind()
                     batch = await self._next_batch()
-            await self._move_concurrently(batch)
+            await self._copy_batch(batch)
             return True
 
     async def finish(self) -> None:
@@ -302,18 +353,21 @@ class BucketMove:
         if location != CLUSTER:
             await self._empty(self.source if self._to_engine else self.destination, location)
             return
-        # A backup of the cluster may count on these keys. Sealing the marker once more tells a
-        # cluster that has restored it that they are no longer complete.
-        marker = await self._find_marker()
-        if marker is not None and marker == self._declared.markers.get(name):
-            marker = await self._markers.seal(name, marker, wait)
-        self._external.marker_of_move = marker
-        await self._empty(self._external, location)
-        self._external.marker_of_move = None
+        await self._retire_engine_keys(location)
         await store.record_marker(name, CLUSTER, None, self._buckets.driver.deadline_after(wait))
         await self._markers.remove(name, wait)
 
-    async def _empty(self, end: Bucket[Any], location: str) -> None:
+    async def _retire_engine_keys(self, location: str | None) -> None:
+        # A backup of the cluster may count on these keys. Sealing the marker once more tells a
+        # cluster that has restored it that they are no longer complete.
+        marker, recorded = await self._find_marker(), self._recorded_marker()
+        if marker is not None and recorded in (marker, None):
+            marker = await self._markers.seal(self._name, marker, self._wait)
+        self._external.marker_of_move = marker if recorded else None
+        await self._empty(self._external, location)
+        self._external.marker_of_move = None
+
+    async def _empty(self, end: Bucket[Any], location: str | None) -> None:
         page, after = ScanPage([], is_last=False), b""
         while not page.is_last:
             page = await end._scan_page(b"", after, self._wait)
@@ -322,19 +376,29 @@ class BucketMove:
                 await end.delete_many(page.names, timeout=self._wait)
                 after = page.names[-1]
 
-    async def _require_location(self, location: str) -> None:
+    async def _require_location(self, location: str | None) -> None:
         deadline = self._buckets.driver.deadline_after(self._wait)
         if await self._buckets.durable.current_location(self._name, deadline) != location:
             raise ConflictError(
                 f"another move has changed the location of bucket {self._name!r}; run one at a time"
             )
 
-    async def _move_concurrently(self, batch: list[bytes]) -> None:
-        keys = iter(batch)  # The tasks share this iterator, so that each key is moved once.
+    async def _for_each(
+        self, keys: Iterable[bytes], step: Callable[[bytes], Awaitable[None]]
+    ) -> None:
+        remaining = iter(keys)  # The tasks share this iterator, so that each key is taken once.
         errors: list[MicroosError] = []
+
+        async def work() -> None:
+            try:
+                for key in remaining:
+                    await step(key)
+            except MicroosError as error:  # It must not cancel another task's write.
+                errors.append(error)
+
         async with trio.open_nursery() as nursery:
             for _ in range(CONCURRENCY):
-                nursery.start_soon(self._move_until_error, keys, errors)
+                nursery.start_soon(work)
 
         # An unconfirmed write takes precedence, because any other error would claim that nothing
         # was written. Its own advice, to read the key, doesn't apply to a move.
@@ -346,15 +410,6 @@ class BucketMove:
             )
         if errors:
             raise errors[0]
-
-    async def _move_until_error(self, keys: Iterator[bytes], errors: list[MicroosError]) -> None:
-        """Move keys one by one, and add a failure to `errors`, so that it cancels no other task."""
-        try:
-            for key in keys:
-                outcome = await self._move_key(key)
-                self.outcomes[outcome] += 1
-        except MicroosError as error:
-            errors.append(error)
 
     async def _next_batch(self) -> list[bytes]:
         """Take the next keys of the source, or return an empty list if there are none left."""
@@ -369,6 +424,8 @@ class BucketMove:
 
     async def _begin_another_pass(self) -> bool:
         """Go back to the first key, unless no writer can have added one behind our back."""
+        if not self._is_durable and self._marker is not None:
+            await self._for_noted_keys(self._release)
         if self.outcomes["conflict"]:  # `finish` fails anyway, and those keys would come up again.
             return False
         if self._is_source_closed():
@@ -394,45 +451,138 @@ class BucketMove:
         self._after = b""
         self._is_pass_final = True
 
-    async def _move_key(self, key: bytes) -> str:
-        """Move one key, and return the outcome."""
-        entry = await self.source._read(key, consistency_one=False, wait=self._wait)
-        if entry is None or is_tombstone(entry):
-            return "absent"
-        if not self._is_durable:
-            self._is_pass_final = False
-        if not await self._copy(key, entry):
-            return "conflict"
-        self._change.progress = "some keys have reached the destination"
-        if self._is_durable:
-            return "moved"
-        # Without the condition, the delete would lose a write that came after the read above.
-        copied_version = version_to_int(visible_version_of(entry))
-        try:
-            await self._write(self.source, key, value=None, ttl_ms=0, condition=copied_version)
-        except ConflictError as error:
-            if error.reason != "absent":  # Otherwise, it has just expired.
-                return "conflict"
-        return "moved"
+    async def _copy_batch(self, batch: list[bytes]) -> None:
+        # This holds `CONCURRENCY` values at a time, because each may be large.
+        for start in range(0, len(batch), CONCURRENCY):
+            await self._copy_keys(batch[start : start + CONCURRENCY])
 
-    async def _copy(self, key: bytes, entry: bytes) -> bool:
-        """Write an entry to the destination, or return False if another value is in its way."""
+    async def _copy_keys(self, keys: list[bytes]) -> None:
+        entries: dict[bytes, bytes] = {}
+        versions: dict[bytes, Version | None] = {}
+
+        async def read(key: bytes) -> None:
+            entry = await self.source._read(key, consistency_one=False, wait=self._wait)
+            if entry is None or is_tombstone(entry):
+                self.outcomes["absent"] += 1
+            else:
+                entries[key] = entry
+
+        async def copy(key: bytes) -> None:
+            versions[key] = version = await self._copy(key, entries[key])
+            self.outcomes["conflict" if version is None else "moved"] += 1
+            if version is not None:
+                self._change.progress = "some keys have reached the destination"
+
+        await self._for_each(keys, read)
+        if self._is_durable or not entries:
+            await self._for_each(entries, copy)
+            return
+
+        self._is_pass_final = False
+        notes = {key: CopyNote.of(entry, self._to_engine) for key, entry in entries.items()}
+        await self._notes.write(notes)
+        await self._for_each(entries, copy)
+        await self._notes.write(
+            {
+                key: None
+                if version is None
+                else replace(notes[key], copy_version=version.to_bytes(VERSION_SIZE))
+                for key, version in versions.items()
+            }
+        )
+
+    async def _for_noted_keys(
+        self, settle: Callable[[dict[bytes, CopyNote]], Awaitable[None]]
+    ) -> None:
+        """Pass all notes, in batches, to a function that removes them."""
+        with self._change:
+            while keys := await self._notes.list_keys():
+                for start in range(0, len(keys), BATCH_SIZE):
+                    await settle(await self._notes.read(keys[start : start + BATCH_SIZE]))
+
+    async def _take_over(self, notes: dict[bytes, CopyNote]) -> None:
+        async def settle(key: bytes) -> None:
+            note = notes[key]
+            if note.is_released:
+                conflict = await self._delete_original(key, note)
+                if conflict is None or conflict.reason == "absent":
+                    return
+            await self._withdraw(key, note)
+
+        await self._for_each(notes, settle)
+        await self._notes.remove(notes)
+
+    async def _delete_original(self, key: bytes, note: CopyNote) -> ConflictError | None:
+        end = self.source if note.to_engine == self._to_engine else self.destination
+        try:
+            await self._write(end, key, None, 0, version_to_int(note.version))
+        except ConflictError as error:
+            return error
+        return None
+
+    async def _withdraw(self, key: bytes, note: CopyNote) -> None:
+        """Delete a key's copy, unless a writer has replaced it."""
+        end = self.destination if note.to_engine == self._to_engine else self.source
+        copy = await end._read(key, consistency_one=False, wait=self._wait)
+        if copy is not None and not is_tombstone(copy) and note.is_copy(copy):
+            with suppress(ConflictError):
+                await self._write(end, key, None, 0, version_to_int(visible_version_of(copy)))
+
+    async def _release(self, notes: dict[bytes, CopyNote]) -> None:
+        """Delete copied keys at the source, or their copies if a writer has come in between."""
+        unchanged: list[bytes] = []
+
+        async def withdraw(key: bytes) -> None:
+            await self._withdraw(key, notes[key])
+            self.outcomes["moved"] -= 1
+
+        # `delete` would notice the same, but an interruption before it would leave the copy.
+        async def compare(key: bytes) -> None:
+            entry = await self.source._read(key, consistency_one=False, wait=self._wait)
+            if entry is not None and visible_version_of(entry) == notes[key].version:
+                unchanged.append(key)
+            else:
+                await withdraw(key)
+
+        async def delete(key: bytes) -> None:
+            if await self._delete_original(key, notes[key]):
+                await withdraw(key)
+
+        await self._for_each(notes, compare)
+        released = {key: replace(notes[key], is_released=True) for key in unchanged}
+        await self._notes.write(released)
+        await self._advance_marker()
+        await self._for_each(unchanged, delete)
+        await self._notes.remove(notes)
+
+    async def _advance_marker(self) -> None:
+        name, previous = self._name, self._marker
+        assert previous is not None
+        if await self._find_marker() != previous:
+            raise missing_marker_error(name)
+        marker = await self._markers.seal(name, previous, self._wait)
+        deadline = self._buckets.driver.deadline_after(self._wait)
+        await self._buckets.durable.record_marker(name, None, marker, deadline, previous)
+        if self._recorded_marker() != marker:
+            raise ConflictError(f"bucket {name!r} has another move under way; run one at a time")
+        self._require_marker(marker)
+
+    async def _copy(self, key: bytes, entry: bytes) -> Version | None:
+        """Return the version of an entry's new copy, or None if another value is in its way."""
         write = partial(self._write, self.destination, key, value_of(entry), expiry_of(entry))
         condition = None if self._overwrite else Version(0)
         with suppress(ConflictError):
-            await write(condition)
-            return True
+            return await write(condition)
 
         existing = await self.destination._read(key, consistency_one=False, wait=self._wait)
         if existing is None or value_of(existing) != value_of(entry):
-            return False
+            return None
         # Rewrite an equal value, because it may expire sooner, or be about to be deleted by a move
         # in the opposite direction.
         try:
-            await write(version_to_int(visible_version_of(existing)))
+            return await write(version_to_int(visible_version_of(existing)))
         except ConflictError:
-            return False
-        return True
+            return None
 
     async def _write(
         self,
@@ -441,8 +591,8 @@ class BucketMove:
         value: bytes | None,
         ttl_ms: int,
         condition: Version | None,
-    ) -> None:
-        await bucket._write(
+    ) -> Version:
+        return await bucket._write(
             key,
             value,
             ttl_ms,

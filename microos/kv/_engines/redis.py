@@ -15,6 +15,7 @@ Source: the Redis Cluster specification, "Redirection and resharding".
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Sequence
 from hashlib import sha1
@@ -55,6 +56,7 @@ from microos.kv._engines.redis_connections import (
     check_tls_files,
 )
 from microos.kv._engines.redis_sentinel import SENTINEL_PORT, Sentinels
+from microos.kv._engines.redis_witnesses import witness_names
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE, pack_entry, version_to_int
 
@@ -314,7 +316,12 @@ class RedisBackend(UnorderedBackend):
             each.marker if self.checks_markers and not isinstance(each, bytes) else None
             for each in operations
         ]
-        batch = _RedisBatch(list(map(self._command, operations, markers)))
+        replies = self._route(operations, list(map(self._command, operations, markers)))
+        return list(map(_result, operations, replies, markers))
+
+    def _route(self, operations: Sequence[BackendOperation], commands: list[Command]) -> list[Any]:
+        """Send each command to the primary of its operation's key, and return the final replies."""
+        batch = _RedisBatch(commands)
         pending: Sequence[int] = range(len(operations))
         for _ in range(ATTEMPTS_MAX):
             indexes_by_server: dict[Address, list[int]] = {}
@@ -331,7 +338,7 @@ class RedisBackend(UnorderedBackend):
             if not not_run:
                 break
             pending = not_run
-        return list(map(_result, operations, batch.replies, markers))
+        return batch.replies
 
     def execute_now(
         self, operation: BackendOperation, timeout: float, marker: BucketMarker | None = None
@@ -402,6 +409,33 @@ class RedisBackend(UnorderedBackend):
                 yield [key[len(self._prefix) :] for key in keys]
         finally:
             pool.release(connection)
+
+    # Witnesses.
+
+    @property
+    def has_witnesses(self) -> bool:
+        return self._slots is not None and not self.evicts and bool(witness_names(self._prefix))
+
+    def witness_of(self, name: bytes) -> bytes:
+        return witness_names(self._prefix)[key_slot(self._prefix + name)]
+
+    def read_witnesses(self, *, fills: bool = False) -> frozenset[bytes]:
+        def run(names: Sequence[bytes], verb: bytes, *arguments: bytes) -> list[Any]:
+            commands: list[Command] = [(verb, self._prefix + name, *arguments) for name in names]
+            replies = self._route(names, commands)
+            for reply in replies:
+                if isinstance(reply, Exception):
+                    raise _translate(reply, is_write=False)
+            return replies
+
+        names = witness_names(self._prefix)
+        tokens = run(names, b"GET")
+        if fills and None in tokens:
+            # A token has the size of a version, so that a witness can be read like any other key.
+            missing = [name for name, token in zip(names, tokens, strict=True) if token is None]
+            run(missing, b"SET", os.urandom(VERSION_SIZE), b"NX")
+            tokens = [*filter(None, tokens), *run(missing, b"GET")]
+        return frozenset(token or b"" for token in tokens)
 
     # Pipelines.
 

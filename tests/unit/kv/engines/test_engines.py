@@ -527,8 +527,12 @@ async def test_a_move_keeps_a_key_that_changes_while_it_is_copied(
 
         monkeypatch.setattr(destination, "_write", write_after_a_change)
         await move.move_batch()
+        monkeypatch.undo()
+        while await move.move_batch():
+            pass
+        await move.finish()
 
-        assert (move.outcomes, await source.get("ann")) == ({"conflict": 1}, 2)
+        assert (move.outcomes, await node.kv.bucket("carts").get("ann")) == ({"moved": 1}, 2)
 
 
 async def test_a_move_with_an_unconfirmed_write_asks_to_be_repeated(

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Any
 
 import pytest
 import trio
 
 import microos
-from microos.errors import RejectedError, UnavailableError, UncertainError
+from microos.errors import ConflictError, RejectedError, UnavailableError, UncertainError
 from microos.kv._engines.move import BucketMove
 from tests.support.app import PATIENCE
 from tests.support.servers.caches import connect, private, running_cache
+from tests.support.servers.databases import Server
 from tests.unit.kv.engines.nodes import STOCK, admin, opened, stock
 
 pytestmark = pytest.mark.srv
@@ -81,8 +83,7 @@ async def test_a_move_fails_if_the_server_loses_its_keys(destination: str, durab
 
             await admin(node, "kv.move", bucket="stock", destination="cluster", discard=True)
             await admin(node, "kv.move", bucket="stock", destination="engine")
-            uncopied = [*STOCK] if durable else ["lamp", "pen"]
-            left = uncopied if destination == "engine" else ["book"]
+            left = [*STOCK] if destination == "engine" else ["book"]
             assert await stock(node, durable).list_keys() == left
 
 
@@ -167,24 +168,145 @@ async def test_a_move_is_complete_after_a_restore_of_the_cluster(
         assert await stock(after).get_many(STOCK) == STOCK
 
 
-async def test_a_move_can_be_resumed_on_a_dump_that_was_taken_during_it() -> None:
+def copy_keys(original: Server, copy: Server) -> None:
+    with connect(original.url) as source, connect(copy.url) as target:
+        for key in source.keys():  # noqa: SIM118 - this is the Redis command
+            target.restore(key, 0, source.dump(key))
+
+
+@both_kinds
+async def test_a_move_can_be_resumed_on_a_dump_that_was_taken_during_it(durable: bool) -> None:
     with running_cache("redis") as original, running_cache("redis") as copy:
         async with (
             opened({}) as plain,
             opened({"backend": original.url}, seeds=[plain.address]) as first,
             opened({"backend": copy.url}, seeds=[plain.address]) as second,
         ):
-            await stock(plain).put_many(STOCK)
+            await stock(plain, durable).put_many(STOCK)
             move = await begun(first, "engine")
-            with connect(original.url) as source, connect(copy.url) as target:
-                for key in source.keys():  # noqa: SIM118 - this is the Redis command
-                    target.restore(key, 0, source.dump(key))
+            copy_keys(original, copy)
             await move.move_batch()
 
             await admin(second, "kv.move", bucket="stock", destination="engine")
-            assert await stock(second).get_many(STOCK) == STOCK
+            assert await stock(second, durable).get_many(STOCK) == STOCK
+            if durable:
+                with pytest.raises(UnavailableError, match="no trace"):
+                    await stock(first).get("pen")
+
+
+@pytest.mark.parametrize("deleted_before_dump", [0, 1, 2])
+async def test_a_dump_is_refused_once_the_source_has_lost_another_key(
+    deleted_before_dump: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with running_cache("redis") as original, running_cache("redis") as copy:
+        async with (
+            opened({}) as plain,
+            opened({"backend": original.url}, seeds=[plain.address]) as first,
+            opened({"backend": copy.url}, seeds=[plain.address]) as second,
+        ):
+            await stock(plain, False).put_many(STOCK)
+            move = await begun(first, "engine")
+            if not deleted_before_dump:
+                copy_keys(original, copy)
+            delete, deleted = move.source._write, count(1)
+
+            async def delete_until_interrupted(*arguments: Any, **options: Any) -> None:
+                await delete(*arguments, **options)
+                if next(deleted) > deleted_before_dump:
+                    raise UnavailableError("interrupted")
+                with connect(copy.url) as client:
+                    client.flushall()
+                copy_keys(original, copy)
+
+            monkeypatch.setattr(move.source, "_write", delete_until_interrupted)
+            with pytest.raises(UncertainError, match="interrupted"):
+                await complete(move)
+
             with pytest.raises(UnavailableError, match="no trace"):
-                await stock(first).get("pen")
+                await admin(second, "kv.move", bucket="stock", destination="engine")
+            await admin(first, "kv.move", bucket="stock", destination="engine")
+            assert await stock(first, False).get_many(STOCK) == STOCK
+
+
+@both_directions
+@pytest.mark.parametrize("ending", ["completed", "resumed", "reversed"])
+@pytest.mark.parametrize("engine", ["redis_url", "memcached_url", "postgresql"])
+async def test_what_a_writer_does_to_a_copied_key_is_moved_too(
+    engine: str, ending: str, destination: str, redis_url: str, memcached_url: str, postgresql: str
+) -> None:
+    url = {"redis_url": redis_url, "memcached_url": memcached_url, "postgresql": postgresql}[engine]
+    async with (
+        opened({}) as plain,
+        opened({"backend": private(url)}, seeds=[plain.address]) as node,
+    ):
+        before, after = (plain, node) if destination == "engine" else (node, plain)
+        await stock(before, False).put_many(STOCK)
+        move = await begun(node, destination)
+        await move.move_batch()
+        await stock(before, False).delete("book")
+        await stock(before, False).put("lamp", 8)
+        await stock(after, False).put("mug", 1)
+
+        if ending == "reversed":
+            before, after = after, before
+            destination = "cluster" if destination == "engine" else "engine"
+        if ending == "completed":
+            await complete(move)
+        else:
+            await admin(node, "kv.move", bucket="stock", destination=destination)
+        found = await stock(after, False).get_many([*STOCK, "mug"])
+        assert found == {"lamp": 8, "mug": 1, "pen": 99}
+        assert await stock(before, False).list_keys() == []
+
+
+@both_directions
+@pytest.mark.parametrize("step", ["_advance_marker", "_delete_original"])
+async def test_a_move_that_is_repeated_while_it_still_runs_loses_nothing(
+    step: str, destination: str, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = {"backend": private(redis_url)}
+    async with opened({}) as plain, opened(engine, seeds=[plain.address]) as node:
+        before, after = (plain, node) if destination == "engine" else (node, plain)
+        await stock(before, False).put_many(STOCK)
+        first = await begun(node, destination)
+        run_step, others = getattr(first, step), []
+
+        async def run_step_late(*arguments: Any) -> Any:
+            others.append(await begun(node, destination))
+            return await run_step(*arguments)
+
+        monkeypatch.setattr(first, step, run_step_late)
+        with pytest.raises(UncertainError):
+            await complete(first)
+        await complete(others[0])
+        assert await stock(after, False).get_many(STOCK) == STOCK
+
+
+async def test_a_copy_that_a_writer_has_renewed_outlives_its_original(redis_url: str) -> None:
+    engine = {"backend": private(redis_url)}
+    async with opened({}) as plain, opened(engine, seeds=[plain.address]) as node:
+        await stock(plain, False).put_many(STOCK)
+        move = await begun(node, "engine")
+        await stock(plain, False).delete("book")
+        await stock(node, False).put("book", STOCK["book"])
+        await complete(move)
+        assert await stock(node, False).get_many(STOCK) == STOCK
+
+
+@both_kinds
+async def test_discarded_keys_never_come_back(durable: bool, redis_url: str) -> None:
+    engine = {"backend": private(redis_url)}
+    async with opened({}) as plain, opened(engine, seeds=[plain.address]) as node:
+        await stock(node, durable).put_many(STOCK)
+        if not durable:  # Such a bucket's keys can only be discarded during a move.
+            await begun(node, "cluster")
+        await admin(plain, "kv.move", bucket="stock", destination="cluster", discard=True)
+        await stock(plain, durable).put("book", 1)
+
+        with pytest.raises(ConflictError, match="--overwrite"):
+            await admin(node, "kv.move", bucket="stock", destination="engine")
+        await admin(node, "kv.move", bucket="stock", destination="engine", overwrite=True)
+        assert await stock(node, durable).get_many(STOCK) == {"book": 1}
 
 
 async def move_without_deleting(node: microos.Node, destination: str) -> None:
