@@ -22,7 +22,7 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 _BUCKET = b"microos.slots:"
 
 
-@lru_cache(4)
+@lru_cache(4)  # det: a pure function
 def witness_names(prefix: bytes) -> tuple[bytes, ...]:
     """Return the name of each slot's witness, or none if all keys under `prefix` share a slot.
 
