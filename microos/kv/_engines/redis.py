@@ -306,6 +306,7 @@ class RedisBackend(UnorderedBackend):
         """How the engine could lose data: empty if it can't, or None until a ping has succeeded."""
         self.evicts = False
         self.checks_markers = False
+        self._witnesses: tuple[bytes, ...] | None = None
         self._lacked_file: bool | None = None
         """Whether the last ping found a primary without a complete append-only file."""
 
@@ -412,12 +413,17 @@ class RedisBackend(UnorderedBackend):
 
     # Witnesses.
 
+    def _witness_names(self) -> tuple[bytes, ...]:
+        if self._witnesses is None:  # Finding them takes a while, and only a cluster needs them.
+            self._witnesses = witness_names(self._prefix)
+        return self._witnesses
+
     @property
     def has_witnesses(self) -> bool:
-        return self._slots is not None and not self.evicts and bool(witness_names(self._prefix))
+        return self._slots is not None and not self.evicts and bool(self._witness_names())
 
     def witness_of(self, name: bytes) -> bytes:
-        return witness_names(self._prefix)[key_slot(self._prefix + name)]
+        return self._witness_names()[key_slot(self._prefix + name)]
 
     def read_witnesses(self, *, fills: bool = False) -> frozenset[bytes]:
         def run(names: Sequence[bytes], verb: bytes, *arguments: bytes) -> list[Any]:
@@ -428,7 +434,7 @@ class RedisBackend(UnorderedBackend):
                     raise _translate(reply, is_write=False)
             return replies
 
-        names = witness_names(self._prefix)
+        names = self._witness_names()
         tokens = run(names, b"GET")
         if fills and None in tokens:
             # A token has the size of a version, so that a witness can be read like any other key.

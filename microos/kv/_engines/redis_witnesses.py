@@ -14,7 +14,6 @@ Source: the Redis Cluster specification, "Key distribution model" and "Hash tags
 from __future__ import annotations
 
 from binascii import crc_hqx
-from functools import lru_cache
 from itertools import count
 
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
@@ -22,7 +21,6 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 _BUCKET = b"microos.slots:"
 
 
-@lru_cache(4)  # det: a pure function
 def witness_names(prefix: bytes) -> tuple[bytes, ...]:
     """Return the name of each slot's witness, or none if all keys under `prefix` share a slot.
 
