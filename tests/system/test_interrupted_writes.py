@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, product
@@ -239,9 +239,15 @@ def mariadb(name: str, request: pytest.FixtureRequest, stack: ExitStack) -> Setu
 def java_database(name: str, request: pytest.FixtureRequest, stack: ExitStack) -> Setup:
     server: Server = request.getfixturevalue(f"{name}_server")
     proxy, url = stack.enter_context(proxied(server))
+    path = "/interrupted"  # The server is shared, and a node gives its database an ID for good.
     if name == "cassandra":
-        return Setup(server.url, url, proxy, Interrupter(FRAMINGS[name]))
-    path = "/interrupted"
+        from microos.db._cassandra import CassandraBackend
+
+        replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}"
+        with closing(CassandraBackend(server.url, 1)) as admin:
+            admin._execute(f"CREATE KEYSPACE interrupted WITH replication = {replication}")
+        direct_url, url = (each.replace("/test", path) for each in (server.url, url))
+        return Setup(direct_url, url, proxy, Interrupter(FRAMINGS[name]))
     return Setup(server.url + path, url + path, proxy, Interrupter(FRAMINGS["http"]))
 
 
