@@ -55,6 +55,9 @@ SETTLE_TIME = 15_000_000
 MARK_RETRY = 600_000_000
 """Microseconds for which a table stays without a marker if the database has refused to add one."""
 
+MARK_PAUSE = 3_000_000
+"""Microseconds for which the other tables then wait for theirs: until the next health check."""
+
 SAMPLE_SIZE = 100
 """The number of rows among which we look for one that shows a table to have been restored."""
 
@@ -131,6 +134,7 @@ class Catalog:
         """The tables that the last `refresh` found dropped or replaced."""
         self._mark_after: dict[str, int] = {}
         """By table, when to try again to add the marker."""
+        self._mark_any_after = 0
         self._preparing = threading.Lock()
         self._filling: dict[tuple[str, str], threading.Lock] = {}
 
@@ -294,17 +298,22 @@ class Catalog:
     def _confirm(self, name: str, listing: Mapping[str, FieldKinds]) -> None:
         """Note that a table is intact, after giving it the marker if it has none."""
         is_marked = MARKER in listing[name] or self._add_marker(name)
+        if not is_marked and hasattr(type(self._backend), "forget_marker"):
+            # An old dump may have replaced a marked table, whose statements would keep failing.
+            self._backend.forget_marker(name)  # type: ignore[attr-defined]
 
         def note_marker(entry: _Entry | None) -> _Entry:
             entry = replace(entry or _Entry(), missed=None)
-            if is_marked and entry.marked is None:
+            if not is_marked:
+                return replace(entry, marked=None)
+            if entry.marked is None:
                 return replace(entry, marked=self._now())
             return entry
 
         self._update(name, note_marker)
 
     def _add_marker(self, name: str) -> bool:
-        if self._now() < self._mark_after.get(name, 0):
+        if self._now() < max(self._mark_after.get(name, 0), self._mark_any_after):
             return False
         try:
             self._backend.prepare(name, {MARKER: "boolean"})
@@ -312,6 +321,9 @@ class Catalog:
             # A dump may have locked the table, or our user may not own it. It must keep working,
             # and if the database is down, the next statement says so.
             self._mark_after[name] = self._now() + MARK_RETRY
+            # A dump locks all tables. Waiting for each in turn would fail the health check, and
+            # the requests that need `_preparing` meanwhile.
+            self._mark_any_after = self._now() + MARK_PAUSE
             return False
         return True
 

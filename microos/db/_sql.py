@@ -154,7 +154,7 @@ class SQLBackend(VerifiedConnections):
         self._columns: Mapping[str, Mapping[str, str]] = {}
         """The type of each column, by table, when we last looked."""
         self._marked: set[str] = set()
-        """The tables that have ever had the marker. Their statements name it, and so fail if
+        """The tables that should have the marker. Their statements name it, and so fail if
         something else has replaced the table, without costing a round trip.
         """
         if self.kind == "mysql":
@@ -353,6 +353,10 @@ class SQLBackend(VerifiedConnections):
         finally:
             if self.kind == "mysql" and not connection.invalidated:
                 execute("SET SESSION lock_wait_timeout = DEFAULT")
+
+    def forget_marker(self, table: str) -> None:
+        """Let a table's statements work without the marker, until it has one again."""
+        self._marked.discard(table)
 
     def _create_index(self, table: str, column: str) -> str:
         name = f"{table}.{column}"

@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -170,3 +171,54 @@ def test_the_other_engines_notice_it_too(kind: str, request: pytest.FixtureReque
             database.read(schema, "a")
         database.catalog.deregister("recreated")
         assert database.count(schema, {}) == 0
+
+
+@pytest.fixture
+def refusals(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The tables for which SQLite has refused the marker, as if a dump had locked the old ones."""
+    refused: list[str] = []
+    add_marker = SQLBackend._add_marker
+
+    def refuse(backend: SQLBackend, connection: Any, table: str) -> None:
+        if connection.exec_driver_sql(f"SELECT 1 FROM {table} WHERE _version < 1e15").all():
+            refused.append(table)
+            raise backend.driver.OperationalError("database is locked")
+        add_marker(backend, connection, table)
+
+    monkeypatch.setattr(SQLBackend, "_add_marker", refuse)
+    return refused
+
+
+async def test_an_old_dump_works_even_if_it_cannot_get_the_marker(
+    tmp_path: Path, refusals: list[str]
+) -> None:
+    url = f"sqlite:///{tmp_path}/shop.db"
+    async with serving(url) as (_, stock):
+        await stock.put("book", 3)
+        execute(url, "DROP TABLE stock")
+        create_as_in_format_6(url, "book", created=1.0)
+        assert await value_of(stock) == 7
+        assert refusals == ["stock"]
+
+        # It stays accepted when its old records are gone.
+        await stock.delete("book")
+    async with serving(url) as (_, stock):
+        assert await stock.count() == 0
+
+
+def test_a_health_check_waits_for_only_one_locked_table(
+    tmp_path: Path, refusals: list[str]
+) -> None:
+    url = f"sqlite:///{tmp_path}/shop.db"
+    for name in ("a", "b"):
+        create_as_in_format_6(url, "book", created=1.0)
+        execute(url, f"ALTER TABLE stock RENAME TO {name}")
+    now = time.time()
+    with closing(SQLBackend(url, 1)) as backend:
+        backend.identify("test")
+        database = Database("shop", backend, lambda: now)
+        database.purge()
+        assert refusals == ["a"]
+        now += service.CHECK_INTERVAL
+        database.purge()
+        assert refusals == ["a", "b"]
