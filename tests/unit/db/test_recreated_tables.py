@@ -174,7 +174,7 @@ def test_the_other_engines_notice_it_too(kind: str, request: pytest.FixtureReque
 
 
 @pytest.fixture
-def refusals(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def rejections(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The tables for which SQLite has refused the marker, as if a dump had locked the old ones."""
     refused: list[str] = []
     add_marker = SQLBackend._add_marker
@@ -190,7 +190,7 @@ def refusals(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 async def test_an_old_dump_works_even_if_it_cannot_get_the_marker(
-    tmp_path: Path, refusals: list[str]
+    tmp_path: Path, rejections: list[str]
 ) -> None:
     url = f"sqlite:///{tmp_path}/shop.db"
     async with serving(url) as (_, stock):
@@ -198,7 +198,7 @@ async def test_an_old_dump_works_even_if_it_cannot_get_the_marker(
         execute(url, "DROP TABLE stock")
         create_as_in_format_6(url, "book", created=1.0)
         assert await value_of(stock) == 7
-        assert refusals == ["stock"]
+        assert rejections == ["stock"]
 
         # It stays accepted when its old records are gone.
         await stock.delete("book")
@@ -207,7 +207,7 @@ async def test_an_old_dump_works_even_if_it_cannot_get_the_marker(
 
 
 def test_a_health_check_waits_for_only_one_locked_table(
-    tmp_path: Path, refusals: list[str]
+    tmp_path: Path, rejections: list[str]
 ) -> None:
     url = f"sqlite:///{tmp_path}/shop.db"
     for name in ("a", "b"):
@@ -218,7 +218,7 @@ def test_a_health_check_waits_for_only_one_locked_table(
         backend.identify("test")
         database = Database("shop", backend, lambda: now)
         database.purge()
-        assert refusals == ["a"]
+        assert rejections == ["a"]
         now += service.CHECK_INTERVAL
         database.purge()
-        assert refusals == ["a", "b"]
+        assert rejections == ["a", "b"]
