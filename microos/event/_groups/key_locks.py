@@ -100,6 +100,8 @@ class KeyLocker:
             return None
         current = self._current()
         self._awaits_answers |= not set(current.locked) <= set(self._reported.locked)
+        if not current.locked:  # Nobody answers a lock that is gone.
+            self._awaits_answers = False
         self._granted.intersection_update(current.locked)
         self._reported = current
         return current

@@ -104,3 +104,29 @@ def test_retries_never_overlap_and_all_get_their_turn() -> None:
             retrying = {key for each in group.consumers for key in each.retrying}
             assert not any(retrying & each.running for each in group.consumers), seed
         assert not any(each.pending or each.locker.blocked for each in group.consumers), seed
+
+
+def test_a_lock_that_is_given_up_unanswered_does_not_keep_later_ones_waiting() -> None:
+    group = Group(Random(0))
+    group.join()
+    group.join()
+    retrier = group.consumers[0]
+
+    def commit(consumer: Consumer) -> None:
+        if (locks := consumer.locker.prepare_commit()) is not None:
+            consumer.commits += 1
+            group.apply(CommitOffsets("g", consumer.number, consumer.commits, (), locks=locks))
+            for each in group.consumers:
+                each.locker.follow(each.unseen[-1])
+
+    retrier.pending.add(1)
+    assert not retrier.locker.may_retry(1)
+    commit(retrier)
+    retrier.pending.clear()  # A rebalance takes the retry away before the other one has answered.
+    commit(retrier)
+
+    retrier.pending.add(2)
+    assert not retrier.locker.may_retry(2)
+    for consumer in group.consumers * 3:
+        commit(consumer)
+    assert retrier.locker.may_retry(2)
