@@ -8,6 +8,7 @@ import pytest
 
 from microos import Service, Settings
 from microos.event._log.chunk import EventChunk
+from microos.event._log.chunk_store import ChunkStore
 from microos.event._log.closed import ClosedChunk
 from microos.event._log.local import EventLog
 from microos.event._record import PARTITIONS, key_hash
@@ -45,7 +46,7 @@ def test_127_failing_keys_block_only_their_own_events(ordered: bool, expected: l
 
 
 @pytest.mark.guarantee("durable-events", "New groups")
-def test_a_group_waits_for_missing_events_until_they_expire(
+def test_a_group_waits_for_missing_events_beyond_their_expiry_until_they_are_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     mailer, handled = Service("mailer"), list[int]()
@@ -56,8 +57,11 @@ def test_a_group_waits_for_missing_events_until_they_expire(
 
     load, missing = EventLog.load, list[ClosedChunk]()
 
+    logs = list[EventLog]()
+
     async def load_others(log: EventLog, chunk: ClosedChunk | EventChunk) -> EventChunk | None:
         if not missing:
+            logs.append(log)
             missing.append(log.state_machine.closed[0])
         return None if chunk in missing else await load(log, chunk)
 
@@ -73,7 +77,13 @@ def test_a_group_waits_for_missing_events_until_they_expire(
 
         await cluster.sleep(65.0)
         assert handled == []
-        await cluster[0].events.retention(seconds=78)  # This only removes the first event.
+        await cluster[0].events.retention(seconds=78)  # Only the first event expires.
+        await cluster.sleep(5.0)
+        assert logs[0].state_machine.expired == missing[0].last
+        assert handled == []
+
+        monkeypatch.setattr(ChunkStore, "holds", lambda _, chunk: chunk not in missing)
+        assert len(await logs[0].discard_unavailable(5.0)) == 1
         await cluster.wait_until(lambda: bool(handled), 5.0)
         assert handled == [2]
 
