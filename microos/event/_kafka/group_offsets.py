@@ -182,15 +182,16 @@ def older_topics(
 
     ACLs may have hidden them. Kafka doesn't say when it created a topic, and a new one can have old
     timestamps, because producers choose those. Skipping its events would lose them, so an old first
-    record only counts if we or the broker have stamped it, or if retention has had time to act.
+    record only counts if we or the broker have stamped it. Expired records prove nothing either,
+    because retention goes by the same timestamps.
     """
     partitions = [each for each in partitions if each not in status.leaderless]
     oldest = cluster.oldest_offsets(partitions)
     starts = cluster.offsets(partitions, since - CLOCK_TOLERANCE)
     old = [each for each in partitions if starts[each] > oldest[each]]
-    older = {each[0] for each in old if oldest[each] > 0}
 
-    unread = {each: 0 for each in old if each[0] not in older and each[0] not in status.denied}
+    older: set[str] = set()
+    unread = {each: oldest[each] for each in old if each[0] not in status.denied}
     if not unread:
         return older
     deadline = monotonic() + 2 * TIMEOUT

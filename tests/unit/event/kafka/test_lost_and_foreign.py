@@ -319,6 +319,29 @@ def test_a_group_that_starts_at_the_end_gets_later_events_whatever_their_timesta
     assert 0 not in mailer.handled
 
 
+def test_a_new_topic_with_old_timestamps_is_read_although_retention_has_trimmed_it(
+    server: Kafka, tmp_path: Path
+) -> None:
+    mailer = Mailer("order.*", start="latest")
+    server.create(TOPIC)
+    with server.open(mailer.service, data_dir=tmp_path):
+        server.produce(TOPIC, 1)
+        mailer.wait_for(1)
+
+    # Retention goes by the timestamps, so it takes the start of a backfill within minutes.
+    earlier = int(time.time() - 600) * 1000
+    server.create("order.paid")
+    server.produce("order.paid", 0, timestamp=earlier)
+    server.expire("order.paid")
+    server.produce("order.paid", 2, timestamp=earlier)
+    server.produce("order.paid", 3)
+
+    with server.open(mailer.service, data_dir=tmp_path) as node:
+        mailer.wait_for(3)
+        eventually(lambda: not node.events.groups()[0].lag, "all are handled", timeout=PATIENCE)
+    assert 2 in mailer.handled
+
+
 def test_a_second_cluster_stands_by_until_it_adopts_the_group(
     server: Kafka, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -462,15 +485,14 @@ def test_a_topic_that_was_hidden_when_its_group_started_at_the_end_is_not_replay
     mailer = Mailer("order.*", start="latest")
     server.create("order.paid")
     server.create("order.stamped", {"message.timestamp.type": "LogAppendTime"})
-    server.create("order.trimmed")
-    server.produce("order.trimmed", 0)
-    server.expire("order.trimmed")
-    server.produce("order.trimmed", 0)
+    server.create(TOPIC)
+    server.produce(TOPIC, 0)
+    server.expire(TOPIC)
     server.produce("order.stamped", 0)
     with server.open() as node:
         node.events.topic(TOPIC).publish(0, timeout=PATIENCE)
 
-    hidden = [TOPIC, "order.stamped", "order.trimmed"]
+    hidden = [TOPIC, "order.stamped"]
     with ExitStack() as denials:
         for topic in hidden:
             denials.enter_context(server.denying(topic))
@@ -483,10 +505,10 @@ def test_a_topic_that_was_hidden_when_its_group_started_at_the_end_is_not_replay
             denials.close()
             for number, topic in enumerate(hidden, 2):
                 server.produce(topic, number)
-            mailer.wait_for(2, 3, 4)
+            mailer.wait_for(2, 3)
             assert not node.events.groups()[0].lost
-            assert sorted(next(events).value for _ in range(4)) == [1, 2, 3, 4]
-    assert sorted(mailer.handled) == [1, 2, 3, 4]
+            assert sorted(next(events).value for _ in range(3)) == [1, 2, 3]
+    assert sorted(mailer.handled) == [1, 2, 3]
 
 
 @pytest.fixture
