@@ -394,7 +394,7 @@ class Databases(Handle):
             kernel.tasks.spawn(store.close)
             return self._outboxes[store.name]
 
-        outbox = Outbox(self._events, self._tasks, table)
+        outbox = Outbox(self._events, self._tasks, table, store.ownership.test_run)
         self._outboxes[store.name] = outbox
         self._tasks.outboxes.add(WaitingTasks(store, self._tasks))
         self._close_with_node(store)
@@ -414,9 +414,11 @@ class Databases(Handle):
         # Importing SQLAlchemy and a driver takes a while, so keep it off the event loop.
         in_thread = self._kernel.runtime.work
         module = await in_thread(partial(import_module, "microos.db._outbox_table"))
-        return await in_thread(
+        store = await in_thread(
             partial(module.ApplicationOutbox, self._owners, sqlalchemy_engine, table)
         )
+        await store.ownership.join_test_run()  # The store has no connections to close yet.
+        return store
 
     @any_thread
     def all(self) -> tuple[ServedBy, ...]:

@@ -19,7 +19,8 @@ therefore derived from its label, and it shares the table with any cluster of th
 
 A table without an owner may be a test's own, or that of an application which still runs 0.7, and
 nothing in the database tells them apart. So the ID of a test run ends the IDs of the rows that it
-writes, and the run sees no others.
+writes, and the run sees no others. A server or script that joins a test's cluster without data
+directories is part of that run, as far as an application's table is concerned.
 
 A relay checks the owner after it has read rows, and again before it changes them. So it never takes
 a row that was committed after an adoption. Both clusters may get the page that was under way.
@@ -183,13 +184,24 @@ class OutboxOwnership:
     def __init__(self, owners: OutboxOwners, record: OwnerRecord, name: str, table: str) -> None:
         self.is_in_memory = False
         """Whether the rows end with this process in any case, so that any cluster may have them."""
-        self.id_suffix = owners.kernel.runtime.test_run
+        self.test_run = owners.kernel.runtime.test_run
+        """The ID of the test run whose rows this node writes and relays, if any."""
+        self.id_suffix = self.test_run
         """What the ID of a row must end with for this cluster to see it, as of the last check."""
         self._owners = owners
         self._record = record
         self._name = name
         self._table = table
         self._clock = owners.kernel.runtime.clock
+
+    async def join_test_run(self) -> None:
+        """Become part of the run whose cluster this node has joined. Call this before any write.
+
+        A process that a test starts is no test itself. The test's relay would skip its rows, and
+        its own relay would use the test's waiver to claim the table, which locks the test out.
+        """
+        if not self.test_run and self._owners.kernel.log.has_waived_data_dirs():
+            self.test_run = await self._owners.application.find_test_run()
 
     async def wait(self) -> None:
         """Wait until this cluster may relay the table, and report why it may not.
@@ -230,14 +242,15 @@ class OutboxOwnership:
     async def _check(self) -> OutboxProblem | None:
         """Apply the table in the module's docstring."""
         owners = self._owners
-        test_run = owners.kernel.runtime.test_run
+        test_run = self.test_run
         cluster_id = await owners.cluster_id()
         owner = await self._record.read_owner()
         # A test's cluster is the owner if a server that the test has started is a member.
-        self.id_suffix = "" if owner == cluster_id else test_run
+        is_ours = bool(owner) and owner in (cluster_id, owners.lasting_id())
+        self.id_suffix = "" if is_ours else test_run
         if owner == cluster_id:
             return None
-        if owner and test_run:
+        if owner and owners.kernel.runtime.test_run:
             return OutboxProblem(
                 f"it belongs to another cluster, with the ID {owner}",
                 "give this test a database of its own, or that cluster will get its rows",
@@ -253,7 +266,7 @@ class OutboxOwnership:
             )
 
         lasting_id = owners.lasting_id()
-        if not owner and lasting_id:
+        if not owner and lasting_id and not test_run:
             # Another cluster may be claiming the table too, so see who has won.
             await self._record.write_owner(lasting_id, replaces=False)
             owner = await self._record.read_owner()

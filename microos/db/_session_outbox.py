@@ -63,8 +63,9 @@ class Outbox:
         >>> folder.cleanup()
     """
 
-    def __init__(self, events: Events, tasks: TaskStore, table: Any) -> None:
+    def __init__(self, events: Events, tasks: TaskStore, table: Any, test_run: str) -> None:
         self._events = events
+        self._test_run = test_run
         self._tasks = tasks
         self._statement = table.insert().inline()  # Don't fetch the new position.
 
@@ -293,9 +294,8 @@ class Outbox:
 
     def _new_id(self, prefix: str) -> str:
         """Return a row's ID, by whose end a test knows its own rows (`db/_outbox_owners.py`)."""
-        runtime = self._tasks.kernel.runtime
-        digits = ID_LENGTH - len(prefix) - len(runtime.test_run)
-        return prefix + runtime.entropy(digits // 2).hex() + runtime.test_run
+        digits = ID_LENGTH - len(prefix) - len(self._test_run)
+        return prefix + self._tasks.kernel.runtime.entropy(digits // 2).hex() + self._test_run
 
     def _in_transaction(self, session: Any, insert: Callable[[Any], T]) -> T | Awaitable[T]:
         """Call `insert` with the synchronous connection behind any session or connection."""

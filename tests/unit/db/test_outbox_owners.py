@@ -361,3 +361,26 @@ def test_a_waiting_task_is_found_in_any_collation(
         for rest in ("aa", "ab", "d0", "ff", "00", "99"):
             run(engine, f"UPDATE {OUTBOX.name} SET id = overlay(id placing '{rest}' from 13)")
             assert {stray.node.tasks.get(id).status().state for id in ids} == {"scheduled"}
+
+
+@pytest.mark.parametrize("opens_first", ["test", "server"])
+def test_a_server_that_joins_a_tests_cluster_is_part_of_its_run(
+    engine: sa.Engine, opens_first: str
+) -> None:
+    with outside_of_tests(), application(engine, kv={"require_data_dir": True}) as stray:
+        stray.commit("a")
+    waiting = rows(engine)
+
+    settings = microos.Settings.local(bind="127.0.0.1:0")
+    with blocking.open(microos.Service("billing"), settings=settings) as node:
+        if opens_first == "test":  # It then has the relay.
+            Application(node, engine)
+        with outside_of_tests(), application(engine, seeds=[str(node.address)]) as server:
+            server.commit("b")
+            eventually(lambda: len(rows(engine)) <= len(waiting), "the server's rows are relayed")
+        assert [each.id for each in node.tasks.search(remind)] == ["b"]
+        assert rows(engine) == waiting
+
+    with application(engine) as later:
+        later.commit("c")
+        eventually(lambda: rows(engine) == waiting, "nobody has claimed the table")
