@@ -417,6 +417,7 @@ class Databases(Handle):
         store = await in_thread(
             partial(module.ApplicationOutbox, self._owners, sqlalchemy_engine, table)
         )
+        store.avoid_former_primaries(self._primaries)
         await store.ownership.join_test_run()  # The store has no connections to close yet.
         return store
 

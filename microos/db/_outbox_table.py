@@ -19,13 +19,15 @@ from microos._kernel.execution.portal.activity import activity_context
 from microos.db import _outbox_owner_view as owner_view
 from microos.db._errors import translate
 from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
-from microos.db._outbox_owners import OutboxOwners, OutboxOwnership
+from microos.db._outbox_owners import TIMEOUT, OutboxOwners, OutboxOwnership
 from microos.db._outbox_tasks import ALL_TASKS, BAND_WIDTH, ID_PREFIX_LENGTH, TaskRelay, id_prefix
 from microos.db._session_outbox import topic_hash
-from microos.db._sql_connections import SQLConnections, sa
+from microos.db._sql_connections import sa
+from microos.db._sql_identity import VerifiedConnections
 from microos.db._workers import DatabaseThreadPool, run_unattended
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._writer import EventWriter
+from microos.kv._engines.primaries import Primaries, PrimaryCheck
 from microos.sync._leader_task import LeaderTask
 from microos.task._store import TaskStore
 from microos.task._table import RECORD_OVERHEAD
@@ -130,7 +132,7 @@ class ApplicationOutbox:
 
         # One connection each for the relay, the handles' lookups and the engine monitor. The
         # database belongs to the application, so we don't change its journal mode.
-        self._connections = SQLConnections(url, size=3, enables_wal=False)
+        self._connections = VerifiedConnections(url, size=3, enables_wal=False)
         if self._connections.is_in_memory:
             raise ValueError(
                 "the outbox can't use an in-memory SQLite database, because its relay needs a "
@@ -149,6 +151,15 @@ class ApplicationOutbox:
         )
         self._sorts_digits_as_numbers: bool | None = None
         """A property of the collation of `id`, or None until the first lookup."""
+        self._primary_check: PrimaryCheck | None = None
+
+    def avoid_former_primaries(self, primaries: Primaries) -> None:
+        """Check PostgreSQL's timeline. Call this in the node's thread, before the first query.
+
+        A former primary has rows that were relayed or cancelled since, and lacks the new ones.
+        """
+        self._primary_check = primaries.check_for(self.name, f"microos db adopt {self.name}")
+        self._connections.avoid_former_primaries(self._primary_check)
 
     def _location(self) -> str:
         # If two URLs lead to one table, two relays merely publish duplicates. Two tables must never
@@ -184,7 +195,9 @@ class ApplicationOutbox:
         return await self._readers.run(partial(self._call, read, is_check=False))
 
     async def write_owner(self, cluster_id: str, *, replaces: bool) -> None:
-        """See `OwnerRecord`."""
+        """See `OwnerRecord`. An adoption also accepts a server that looks like a former primary."""
+        if replaces and self._primary_check is not None and self._primary_check.is_refusing:
+            await self._primary_check.accept(TIMEOUT)
         write = partial(owner_view.write_owner, self._connections, self._table)
         await self._run(partial(write, cluster_id, replaces=replaces))
 

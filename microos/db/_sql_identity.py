@@ -1,4 +1,4 @@
-"""Keeps the connections of a served SQL database on the right server.
+"""Keeps the connections of a served SQL database or an outbox on the right server.
 
 A pool replaces a closed connection without any request failing, and by then the host name may lead
 to another database, or to a former primary of PostgreSQL (`kv/_engines/primaries.py`). Waiting for
@@ -31,8 +31,8 @@ ID_TABLE = "_database"
 class VerifiedConnections(SQLConnections):
     """A connection pool that only lends connections to the expected database."""
 
-    def __init__(self, url: str, size: int) -> None:
-        super().__init__(url, size)
+    def __init__(self, url: str | sa.URL, size: int, *, enables_wal: bool = True) -> None:
+        super().__init__(url, size, enables_wal=enables_wal)
         self._expected_id = ""
         self._thread = threading.local()
         """Has the attribute `accepts_any_id` during `any_database`."""

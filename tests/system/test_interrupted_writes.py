@@ -239,7 +239,7 @@ def mariadb(name: str, request: pytest.FixtureRequest, stack: ExitStack) -> Setu
 def java_database(name: str, request: pytest.FixtureRequest, stack: ExitStack) -> Setup:
     server: Server = request.getfixturevalue(f"{name}_server")
     proxy, url = stack.enter_context(proxied(server))
-    path = "/interrupted"  # The server is shared, and a node gives its database an ID for good.
+    path = "/interrupted"  # The server is shared, and a node gives its database an ID permanently.
     if name == "cassandra":
         from microos.db._cassandra import CassandraBackend
 

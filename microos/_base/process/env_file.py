@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 
 from microos._base.process.test_runs import RunOrigin
 
@@ -21,19 +23,35 @@ _REFERENCE = re.compile(r"\$\{(\w+)(?::-([^}]*))?\}")
 
 
 def env_files(run: RunOrigin) -> list[dict[str, str]]:
-    """Return the variables of each `.env` file that the run has found in or above its directory.
+    """Return the variables of each `.env` file that the project had when the run started.
 
     A fixture that creates the application may load such a file, which looks just as if it had set
     the variables itself. Only their values tell the two apart.
     """
-    start = Path(run.directory)
     files = []
-    for path in (directory / ".env" for directory in (start, *start.parents)):
+    for directory in _searched_directories(run.directory):
+        path = os.path.join(directory, ".env")
         with suppress(OSError):
             # It may also be a virtual environment, or a pipe that would block us.
-            if path.is_file() and path.stat().st_mtime < run.time:
-                files.append(parse_env_file(path.read_text("utf-8-sig", "replace"), os.environ))
+            if os.path.isfile(path) and os.path.getmtime(path) < run.time:
+                text = Path(path).read_text("utf-8-sig", "replace")
+                files.append(parse_env_file(text, os.environ))
     return files
+
+
+def _searched_directories(start: str) -> list[str]:
+    """Return where loaders look: in and above the working directory, or their caller's."""
+    # `getattr` would run the code of a module that is loaded lazily.
+    modules = [each for each in [*sys.modules.values()] if type(each) is ModuleType]
+    names = [str(vars(each).get("__file__")) for each in modules]
+    inside = os.path.join(start, "")
+    own = {os.path.dirname(n) for n in names if n.startswith(inside) and "site-packages" not in n}
+    found: set[str] = set()
+    for directory in (start, *sorted(own)):
+        while directory not in found:
+            found.add(directory)
+            directory = os.path.dirname(directory)
+    return sorted(found)
 
 
 def parse_env_file(text: str, environment: Mapping[str, str]) -> dict[str, str]:

@@ -29,6 +29,7 @@ from microos.db import _outbox_owners, outbox_table
 from microos.db._outbox_tasks import id_prefix
 from microos.task import _handle
 from tests.support.processes import TIMEOUT, eventually
+from tests.support.servers.databases import running, running_standby
 
 pytestmark = pytest.mark.slow
 
@@ -384,3 +385,38 @@ def test_a_server_that_joins_a_tests_cluster_is_part_of_its_run(
     with application(engine) as later:
         later.commit("c")
         eventually(lambda: rows(engine) == waiting, "nobody has claimed the table")
+
+
+@pytest.mark.srv
+@pytest.mark.usefixtures("_as_in_production")
+def test_a_former_primary_is_relayed_only_once_adopted(tmp_path: Path) -> None:
+    def engine_of(url: str) -> sa.Engine:
+        url = url.replace("postgresql:", "postgresql+psycopg:")
+        return sa.create_engine(url, poolclass=sa.NullPool)
+
+    def refusals() -> list[str]:
+        texts = [str(each) for each in app.node.monitor.findings()]
+        return re.findall(r"former primary.*`microos db adopt (\S+)`", "\n".join(texts))
+
+    with running("postgresql") as old, running_standby(old) as new:
+        first, second = engine_of(old.url), engine_of(new.url)
+        hosts = [f"127.0.0.1:{each.url.port}" for each in (first, second)]
+        both = first.url._replace(host=None, port=None).set(query={"host": hosts})
+        METADATA.create_all(first)
+        eventually(lambda: sa.inspect(second).has_table(OUTBOX.name), "the standby has the table")
+        old.stop()
+        run(second, "SELECT pg_promote()")
+
+        with application(sa.create_engine(both, poolclass=sa.NullPool), data_dir=tmp_path) as app:
+            app.commit("current")
+            app.expect("current")
+            old.start()
+            new.stop()
+            app.commit("outdated")
+
+            eventually(refusals, "doctor reports the former primary")
+            assert len([row for row in rows(first) if row.position >= 0]) == 2
+            node = handle_of(app.node)
+            adopt = features_of(node).outbox_owners.adopt(refusals()[0], TIMEOUT)
+            front_ends_of(node).threads.run(adopt)
+            app.expect("current", "outdated")

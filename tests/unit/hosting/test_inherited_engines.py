@@ -152,17 +152,19 @@ def test_variables_that_are_set_on_import_count_as_inherited(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("runner", ["pytest", "unittest"])
+@pytest.mark.parametrize("start", [".", "backend/shop"])
 def test_the_env_file_counts_as_inherited_whenever_it_is_loaded(
-    tmp_path: Path, runner: str
+    tmp_path: Path, runner: str, start: str
 ) -> None:
-    (tmp_path / ".env").write_text(ENV_FILE)
-    folder = tmp_path / "shop"
+    folder = tmp_path / "backend" / "shop"
     (folder / ".env").mkdir(parents=True)  # A virtual environment.
+    (folder.parent / ".env").write_text(ENV_FILE)
     (folder / "test_shop.py").write_text(LOADS_THE_FILE_LATE)
 
-    command = [sys.executable, "-m", runner, "test_shop.py"]
+    cwd = tmp_path / start
+    command = [sys.executable, "-m", runner, str((folder / "test_shop.py").relative_to(cwd))]
     result = subprocess.run(
-        command, cwd=folder, capture_output=True, text=True, timeout=TIMEOUT, check=False
+        command, cwd=cwd, capture_output=True, text=True, timeout=TIMEOUT, check=False
     )
 
     assert result.returncode == 0, result.stdout + result.stderr
