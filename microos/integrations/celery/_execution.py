@@ -14,22 +14,15 @@ instead of running the task. That costs a healthy task nothing.
 
 from __future__ import annotations
 
-import atexit
-import logging
 import os
-import signal
-import threading
-import traceback
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import cache
+from collections.abc import Callable
 from math import inf
-from time import monotonic, process_time
+from time import monotonic
 from typing import Any, NoReturn
 from uuid import uuid4
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
-from celery import _state, signals, states
+from celery import signals, states
 from celery.app import trace
 from celery.exceptions import (
     ChordError,
@@ -37,7 +30,6 @@ from celery.exceptions import (
     MaxRetriesExceededError,
     Reject,
     Retry,
-    SoftTimeLimitExceeded,
     TaskRevokedError,
     TimeLimitExceeded,
     WorkerLostError,
@@ -51,14 +43,17 @@ from kombu.utils.imports import symbol_by_name
 
 from microos._base.python.internals import read_internal
 from microos._endpoints.remote import remote
-from microos._kernel.execution.current_node import lazy_substitutes
-from microos._kernel.membership.starvation import SUSPENSION_MIN
 from microos.errors import RejectedError
-from microos.integrations.celery._cluster import FailedSends, WorkerStandIn, failed_sends, with_node
+from microos.integrations.celery._child import (
+    exiting_like_a_child,
+    is_child,
+    prepare_child,
+    soft_limit,
+)
+from microos.integrations.celery._cluster import FailedSends, failed_sends, with_node
 from microos.integrations.celery._control import revocation_of
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
-from microos.task._main_thread import flush_output
 from microos.task._submission import GeneratedId
 
 RUNS_MAX = 5
@@ -76,9 +71,6 @@ TASK_OPTIONS = TaskOptions(
     max_crashes=RUNS_MAX + 3,
     max_interruptions=RUNS_MAX + 3,
 )
-
-SOFT_LIMIT_SIGNAL = signal.SIGVTALRM
-"""Celery uses SIGUSR1, but that is sent to all processes of a server to reopen their logs."""
 
 
 class TaskFailed(RejectedError):
@@ -107,8 +99,8 @@ def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
     attempt = running_attempt.get()
     assert attempt is not None
     try:
-        if _is_child():  # Any other process has other work too, so we leave it as it is.
-            _prepare_child(app)
+        if is_child():  # Any other process has other work too, so we leave it as it is.
+            prepare_child(app)
         delivery = _Delivery(app, task, attempt, json.loads(envelope), body)
     except Exception as error:
         # Usually, the serializer isn't accepted. Whoever waits for the result should be told.
@@ -306,7 +298,7 @@ class _Delivery:
         accept_callback(os.getpid(), monotonic())
         if timeout:
             self._attempt.limit_time(timeout)
-        if not _is_child():  # A thread can't be interrupted.
+        if not is_child():  # A thread can't be interrupted.
             outcome = trace.trace_task_ret(*args, app=self._app)
         else:
             # This is how Celery's own children run a task. Unlike the above, it tells the task its
@@ -316,7 +308,7 @@ class _Delivery:
             if read_internal(task, "__trace__", None, project="Celery", effect=effect) is None:
                 name = self.request.hostname
                 task.__trace__ = trace.build_tracer(task.name, task, app.loader, name, app=app)
-            with _soft_limit(soft_timeout, timeout_callback), _exiting_like_a_child():
+            with soft_limit(soft_timeout, timeout_callback), exiting_like_a_child():
                 outcome = trace.fast_trace_task(*args)
         if timeout:  # A kill during the callbacks would report a finished task as timed out.
             self._attempt.limit_time(inf)
@@ -338,102 +330,3 @@ def _fail(
     if not is_reported:
         failure.sentry_integration = None
     raise failure from error
-
-
-def _is_child() -> bool:
-    """Return whether the task has a process to itself, which isn't so in a test, for example."""
-    # Only the processes that import the application for its tasks substitute its lazy nodes.
-    return bool(lazy_substitutes) and threading.current_thread() is threading.main_thread()
-
-
-@contextmanager
-def _soft_limit(seconds: float | None, on_timeout: Callable[..., object]) -> Iterator[None]:
-    """Raise `SoftTimeLimitExceeded` in the block, even while it sleeps or waits for a socket."""
-    if not seconds:
-        yield
-        return
-    main_thread = threading.get_ident()
-    has_ended = threading.Event()
-
-    def wait_and_signal(time_left: float) -> None:
-        # As with the hard limit, time for which the process was suspended doesn't count. We know
-        # it by waking up late, although no other thread has used the CPU.
-        while time_left > 0:
-            step = min(time_left, SUSPENSION_MIN)
-            started, cpu_before = monotonic(), process_time()
-            if has_ended.wait(step):
-                return
-            elapsed = monotonic() - started
-            stalled_for = elapsed - step - (process_time() - cpu_before)
-            time_left -= elapsed if stalled_for < SUSPENSION_MIN else step
-        signal.pthread_kill(main_thread, SOFT_LIMIT_SIGNAL)
-
-    def interrupt(*_: object) -> None:
-        on_timeout(True, seconds)
-        raise SoftTimeLimitExceeded
-
-    signal.signal(SOFT_LIMIT_SIGNAL, interrupt)
-    timer = threading.Thread(target=wait_and_signal, args=(seconds,), daemon=True)
-    timer.start()
-    try:
-        yield
-    finally:
-        signal.signal(SOFT_LIMIT_SIGNAL, lambda *_: None)  # The timer may be firing right now.
-        has_ended.set()
-        timer.join()
-
-
-@contextmanager
-def _exiting_like_a_child() -> Iterator[None]:
-    """End the process if a task calls `sys.exit`, so that it counts as lost, as it does in Celery.
-
-    The worker uses the same exception to stop a task, and knows when it has done so.
-    """
-    try:
-        yield
-    except BaseException as error:
-        if not isinstance(error, SystemExit):
-            traceback.print_exc()  # Celery's tracer only lets through the likes of `MemoryError`.
-        flush_output()
-        code = getattr(error, "code", None)
-        os._exit(code if isinstance(code, int) else 1)
-
-
-@cache
-def _prepare_child(app: Any) -> None:
-    """Initialize this child. If that kills it, the task hasn't started, and so must not fail."""
-    attempt = running_attempt.get()
-    assert attempt is not None
-    attempt.note_preparing(True)
-    with _exiting_like_a_child():
-        _initialize_process(app)
-    attempt.note_preparing(False)
-
-
-def _initialize_process(app: Any) -> None:
-    """Prepare this process as Celery would a worker and then its child, with their signals."""
-    name = default_nodename(None)
-    worker = WorkerStandIn(app, name)
-    signals.celeryd_init.send(sender=name, instance=worker, conf=app.conf, options={})
-    trace.setup_worker_optimizations(app, name)
-
-    # Unlike Celery, we never replace the application's handlers or redirect its output.
-    root = logging.getLogger()
-    options = {"loglevel": root.level, "logfile": None, "colorize": False}
-    log_format = app.conf.worker_log_format
-    if not signals.setup_logging.send(sender=None, format=log_format, **options):
-        signals.after_setup_logger.send(sender=None, logger=root, format=log_format, **options)
-        signals.after_setup_task_logger.send(
-            sender=None,
-            logger=logging.getLogger("celery.task"),
-            format=app.conf.worker_task_log_format,
-            **options,
-        )
-
-    signals.worker_init.send(sender=worker)
-    # A task that waits for another would hold its child, and might wait forever for a free one.
-    effect = "a task may wait for another's result"
-    read_internal(_state, "_set_task_join_will_block", bool, project="Celery", effect=effect)(True)
-    app.loader.init_worker_process()
-    signals.worker_process_init.send(sender=None)
-    atexit.register(signals.worker_process_shutdown.send, sender=None, pid=os.getpid(), exitcode=0)
