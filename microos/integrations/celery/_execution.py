@@ -51,7 +51,7 @@ from microos.integrations.celery._child import (
     soft_limit,
 )
 from microos.integrations.celery._cluster import FailedSends, failed_sends, with_node
-from microos.integrations.celery._control import revocation_of
+from microos.integrations.celery._revocations import revocation_of
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
 from microos.task._submission import GeneratedId
@@ -164,7 +164,7 @@ class _Delivery:
         crashes = assignment.setbacks - assignment.failures
 
         terminate = revocation_of(request.id)
-        if terminate and assignment.attempt > 1:  # `_control.py` has stopped the previous attempt.
+        if terminate and assignment.attempt > 1:  # `revoke` has stopped the previous attempt.
             request.on_accepted(os.getpid(), 0.0)
             request.terminate(self)
             _fail(self._task, TaskRevokedError("terminated"))
