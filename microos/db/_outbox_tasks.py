@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.encoding.codec import Decoder
 from microos._base.encoding.hashing import xxh3
-from microos._base.security.access import RESERVED_PREFIXES
+from microos._base.security.access import CELERY_PREFIX, RESERVED_PREFIXES
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.writes.batches import in_batches
 from microos.db._outbox import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
@@ -501,13 +501,19 @@ class TaskRelay:
         )
 
 
-def _parse(row: OutboxRow) -> OutboxTask:
-    """Return a row's task, or raise `RemoteProtocolError` or `ValueError` if it is malformed."""
-    task = _decode(row.record)
-    name = task.request.name
+def check_relayable(name: str) -> None:
+    """Raise `ValueError` unless the policy can confine a row with this function's task."""
     check_task_name(name)
     if name.startswith(RESERVED_PREFIXES):  # The policy doesn't apply to these.
         raise ValueError(f"the task name {name!r} is reserved for internal use")
+    if name.startswith(CELERY_PREFIX):  # See `Authorizer.protect_celery`.
+        raise ValueError(f"an outbox can't carry Celery's task {name!r}; send it with `delay`")
+
+
+def _parse(row: OutboxRow) -> OutboxTask:
+    """Return a row's task, or raise `RemoteProtocolError` or `ValueError` if it is malformed."""
+    task = _decode(row.record)
+    check_relayable(task.request.name)
     # The ID becomes the receipt, and an invalid one would fail the whole batch.
     if not 0 < len(row.id) <= limits.NAME_LENGTH:
         raise ValueError(f"a row's ID must have 1 to {limits.NAME_LENGTH} characters")

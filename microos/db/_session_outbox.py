@@ -16,7 +16,7 @@ from microos._base.encoding.codec import encode
 from microos._base.encoding.hashing import xxh3
 from microos._base.values.times import Duration, Instant
 from microos._kernel.execution.portal.proxy import handle_of
-from microos.db._outbox_tasks import OutboxTask, id_prefix, topic_of
+from microos.db._outbox_tasks import OutboxTask, check_relayable, id_prefix, topic_of
 from microos.event._events import Events
 from microos.event._topic_handle import Topic, outbox_record
 from microos.task._commands import EnqueueTask
@@ -281,6 +281,7 @@ class Outbox:
         added = []
         rows = []
         for request in requests:
+            check_relayable(request.name)
             # Several rows may have the same task ID. The relay finds them by their common prefix.
             row_id = self._new_id(id_prefix(request.id))
             record = encode(OutboxTask(request, now))

@@ -31,7 +31,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import type_name
 from microos._base.python.arguments import require_seconds
-from microos._base.security.access import RESERVED_PREFIXES, Authorizer
+from microos._base.security.access import CELERY_PREFIX, RESERVED_PREFIXES, Authorizer
 from microos._base.timing.clock import Clock
 from microos._base.types import Version
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
@@ -939,7 +939,14 @@ def require_access(access: Authorizer, operation: str, bucket: str) -> None:
     """Raise `UnauthorizedError` unless the current actor may read or write a bucket."""
     if bucket.startswith(RESERVED_PREFIXES):
         access.reject(f"{operation}/{bucket}", "it is internal to microos")
+    if operation == "kv.write":
+        access.protect_celery(operation, bucket)
     access.require(operation, bucket)
+
+
+def is_guarded(bucket: str) -> bool:
+    """Return whether `require_access` may deny the use of a bucket even if there are no rules."""
+    return bucket.startswith((*RESERVED_PREFIXES, CELERY_PREFIX))
 
 
 def is_visible(access: Authorizer, bucket: str) -> bool:

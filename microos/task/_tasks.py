@@ -702,6 +702,9 @@ def _template(
     if is_delayed and expiry is not None and expiry <= due:
         raise ValueError("the task would expire before it is due; raise `expires`")
 
+    # Every request for a new task starts here. Cancelling or retrying one supplies no message, so
+    # the rules alone decide about those.
+    store.kernel.access.protect_celery("task.write", contract.name)
     caller = actor.get()
     return EnqueueTask(
         id=str(id),

@@ -92,6 +92,34 @@ def test_an_account_cannot_use_internal_names() -> None:
     run_cluster(scenario, 1, settings=SETTINGS)
 
 
+@pytest.mark.parametrize("mode", ["off", "enforce"])
+def test_only_an_administrator_writes_what_celery_trusts(mode: Any) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        root = await account(cluster, "root", "admin")
+        partner = await account(cluster, "partner", "task:write", "task:read", "kv:write")
+        node = cluster[0]
+        await node.kv.bucket("celery.kept", int, durable=True).put("a", 1)
+        await node.auth.policy.set_mode(mode)
+
+        for name in ("celery.shop.add", "celery.shop.add@mail", "celery.map", "celery.beat.tick"):
+            await denied(partner("task.enqueue", name=name, allow_unknown=True))
+            assert await node.tasks.search(name) == []
+            task = await root("task.enqueue", name=name, allow_unknown=True)
+            await partner("task.cancel", id=task.id)
+            await partner("task.retry", id=task.id)
+        for bucket in ("celery.results", "celery.kept"):
+            await root("kv.put", bucket=bucket, key="a", value=2)
+            await denied(partner("kv.put", bucket=bucket, key="a", value=3))
+            await denied(partner("kv.incr", bucket=bucket, key="a"))
+            await denied(partner("kv.delete", bucket=bucket, key="a"))
+            assert await node.kv.existing_bucket(bucket).get("a") == 2
+
+        await partner("task.enqueue", name="celeryman.dance", allow_unknown=True)
+        await partner("kv.put", bucket="celeryman", key="a", value=1)
+
+    run_cluster(scenario, 1, settings=SETTINGS)
+
+
 def test_no_spelling_or_order_publishes_the_address_of_an_administrators_service() -> None:
     async def scenario(cluster: Cluster) -> None:
         root = await account(cluster, "root", "admin")

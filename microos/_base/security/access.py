@@ -215,6 +215,9 @@ _POLICY_EDITS = ("policy.add", "policy.list", "policy.mode", "policy.remove")
 RESERVED_PREFIXES = ("microos.", "microos:")
 """The prefixes of microos's internal data. Its config documents are named `microos:NAME`."""
 
+CELERY_PREFIX = "celery."
+"""The prefix of the task functions and the buckets of the bridge for Celery."""
+
 
 ActorKind = Literal["command", "http", "console", "owner", "application", "exempt"]
 """Determines when a caller needs an admin operation's scope.
@@ -614,6 +617,21 @@ class Authorizer:
         is_internal = f"{name}.".startswith(RESERVED_PREFIXES)  # One service is plain `microos`.
         if is_command and is_internal and not self.has_scope(operation, ADMIN):
             self.reject(f"{operation}/{name}", f"it is internal to microos, and needs {ADMIN!r}")
+
+    def protect_celery(self, operation: str, name: str) -> None:
+        """Raise `UnauthorizedError` if a non-administrator's admin operation writes for Celery.
+
+        Celery trusts what it reads. A message names its callbacks and the ID of its result, and a
+        result may be a pickle, so the right to one name would extend to every task, or to any code.
+        """
+        who = actor.get()
+        is_command = who is not None and who.is_command
+        if is_command and name.startswith(CELERY_PREFIX) and not self.has_scope(operation, ADMIN):
+            self.reject(
+                f"{operation}/{name}",
+                f"Celery's messages and results can run any task, so writing one needs {ADMIN!r}; "
+                "call an endpoint that sends the task instead",
+            )
 
     def require_scope(self, operation: str, scope: str) -> None:
         """Raise `UnauthorizedError` unless the current actor may perform an admin operation.

@@ -52,6 +52,7 @@ from microos.integrations.celery._child import (
 )
 from microos.integrations.celery._cluster import FailedSends, failed_sends, with_node
 from microos.integrations.celery._revocations import revocation_of
+from microos.integrations.celery._routing import require_own_task
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
 from microos.task._submission import GeneratedId
@@ -123,6 +124,7 @@ class _Delivery:
     def __init__(
         self, app: Any, task: Any, attempt: RunningAttempt, envelope: Any, body: bytes
     ) -> None:
+        require_own_task(app, task, envelope)
         self._app = app
         self._task = task
         self._attempt = attempt

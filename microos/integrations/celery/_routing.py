@@ -18,6 +18,8 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Any
 
+from celery.exceptions import NotRegistered
+
 from microos._base import limits
 from microos.task._record import check_task_name
 
@@ -31,6 +33,18 @@ def function_name(task: str, queue: str) -> str:
     if queue != DEFAULT_QUEUE:
         name = f"{name}@{as_word(queue)}"
     return usable_name(name, SERVICE)
+
+
+def require_own_task(app: Any, task: Any, envelope: dict[str, Any]) -> None:
+    """Raise `NotRegistered` unless a message is for `task`, whose function it is stored under.
+
+    The policy has only seen the function, but Celery runs the task that the header names. Comparing
+    their `function_name` isn't enough, because `a` and `celery.a` have the same one.
+    """
+    named = envelope["headers"]["task"]
+    # An application may register a task under a former name too.
+    if getattr(app.tasks.get(named), "name", None) != task.name:
+        raise NotRegistered(f"{named} (its message is stored as {task.name}, so it wasn't run)")
 
 
 def usable_name(name: str, service: str) -> str:

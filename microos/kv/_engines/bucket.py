@@ -35,7 +35,7 @@ from microos.errors import (
     RejectedError,
     UnavailableError,
 )
-from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
+from microos.kv._bucket import Bucket, BucketOptions, is_guarded, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
 from microos.kv._durable.state_machine import DurableNames
 from microos.kv._durable.store import DurableStore
@@ -266,9 +266,10 @@ class EngineBucket(Bucket[T]):
         """The marker to require if there is no `store` to look it up in."""
         self._is_durable = durable
         self._is_evictable = evict
+        self._is_guarded = is_guarded(self.name)
 
     def _check(self, operation: str) -> None:
-        if self._kernel.access.guards_data:
+        if self._kernel.access.guards_data or self._is_guarded:
             require_access(self._kernel.access, operation, self.name)
 
     def _span(self, operation: str) -> Any:

@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from microos._base import limits
-from microos._base.security.access import RESERVED_PREFIXES, Authorizer
+from microos._base.security.access import Authorizer
 from microos._base.types import Version
 from microos._kernel.execution.handle import Executor, checkpoint, in_caller, run_inline
 from microos.errors import MicroosError, RejectedError, UncertainError
-from microos.kv._bucket import Bucket, BucketOptions, is_visible, require_access
+from microos.kv._bucket import Bucket, BucketOptions, is_guarded, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
 from microos.kv._caching.near_cache import NearCache
 from microos.kv._durable.state_machine import DurableNames
@@ -54,12 +54,12 @@ class RingBucket(Bucket[T]):
         self._durable = durable
         self._cache = near_cache
         self._flags = EVICTABLE if evict else 0
-        self._is_reserved = self.name.startswith(RESERVED_PREFIXES)
+        self._is_guarded = is_guarded(self.name)
         self._seed = seed_of(self.name)
         self._prefix = name_of(self.name, b"")
 
     def _check(self, operation: str) -> None:
-        if self._access.guards_data or self._is_reserved:
+        if self._access.guards_data or self._is_guarded:
             require_access(self._access, operation, self.name)
         if self.name in self._durable.names:
             raise RejectedError(

@@ -577,6 +577,28 @@ def test_forged_rows_wait_for_permission_and_let_the_others_pass(engine: sa.Engi
 
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
+def test_no_row_becomes_a_message_for_celery(engine: sa.Engine) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        outbox = await cluster[0].db.outbox(engine, OUTBOX)
+
+        with engine.begin() as connection:
+            with pytest.raises(ValueError, match="delay"):
+                outbox.enqueue(connection, microos.remote("celery.add", returns=None))
+            outbox.enqueue(connection, ship)
+            record = connection.execute(OUTBOX.select()).one().record
+            forged = record.replace(b"depot.ship", b"celery.add")
+            connection.execute(OUTBOX.update().values(record=forged))
+        await cluster.sleep(2.0)
+
+        assert await enqueued(cluster[0], None) == []
+        assert cluster.logged("db.outbox_task_waiting")
+
+    run_cluster(scenario, 1, settings=SETTINGS)
+
+
+@pytest.mark.usefixtures("in_virtual_time")
+@pytest.mark.sim
 def test_a_forged_row_cannot_use_up_an_accounts_share_of_the_quota(engine: sa.Engine) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
