@@ -44,6 +44,7 @@ from microos.errors import (
 from microos.router._error_classes import restore
 from microos.rpc.failure import frame_to_error, shown_fields
 from microos.rpc.messages import FailureFrame
+from microos.task._celery_message import CeleryMessage, celery_message
 from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
 from microos.task._current import running_attempt
 from microos.task._outboxes import OUTBOX_BACKOFF, superseding
@@ -54,6 +55,7 @@ from microos.task._record import (
     StoredStep,
     TaskAttempt,
     TaskDetails,
+    TaskRecord,
     TaskReference,
     TaskStatus,
     TaskStep,
@@ -144,7 +146,8 @@ class TaskHandle(Handle, Generic[R]):
     async def details(self, *, timeout: float = TIMEOUT) -> TaskDetails:
         """Return the task's status, arguments, result, attempts, steps and compensations.
 
-        Secrets in the arguments and results, such as a `SecretStr`, are replaced by asterisks.
+        Secrets in the arguments and results, such as a `SecretStr`, are replaced by asterisks. A
+        Celery task's arguments are `args` and `kwargs`, as its `argsrepr` and `kwargsrepr` say.
 
         Args:
             timeout: Seconds to wait for a response. Defaults to 5.
@@ -158,7 +161,7 @@ class TaskHandle(Handle, Generic[R]):
         assert task is not None
         return TaskDetails(
             status=found.status,
-            arguments=_shown_arguments(task.payload, takes_secrets=found.takes_secrets),
+            arguments=_shown_arguments(task, takes_secrets=found.takes_secrets),
             result=_shown_result(task.data) if task.state == "succeeded" else None,
             traceback=task.traceback,
             history=[TaskAttempt(*each) for each in task.history],
@@ -288,6 +291,12 @@ class TaskHandle(Handle, Generic[R]):
         due = due_time(self._clock, delay, at) or None
         request = RescheduleTask(self.id, await self._writable_name(timeout), due)
         return await self._submit("reschedule", request, timeout)
+
+    async def _celery_message(self) -> CeleryMessage | None:
+        """Return the whole message that `details` only describes, for the bridge to Celery."""
+        task = (await self._find(self._clock.now() + TIMEOUT, wants_record=True)).record
+        assert task is not None
+        return celery_message(task.name, _arguments_by_name(without_marker(task.payload)))
 
     @property
     def _may_be_in_outbox(self) -> bool:
@@ -529,11 +538,14 @@ def _decode_error(data: bytes) -> MicroosError:
         return error
 
 
-def _shown_arguments(stored: bytes, *, takes_secrets: bool) -> dict[str | int, Any]:
-    digests, body = split_marker(stored)
-    if takes_secrets and not has_marker(stored):
+def _shown_arguments(task: TaskRecord, *, takes_secrets: bool) -> dict[str | int, Any]:
+    digests, body = split_marker(task.payload)
+    arguments = _arguments_by_name(body)
+    if message := celery_message(task.name, arguments):
+        return message.shown_arguments()
+    if takes_secrets and not has_marker(task.payload):
         digests = MASK_ALL  # The sender didn't know the types, so any argument may be a secret.
-    return {name: _masked(value, digests) for name, value in _arguments_by_name(body).items()}
+    return {name: _masked(value, digests) for name, value in arguments.items()}
 
 
 def _shown_error_fields(stored: bytes) -> dict[str, Any]:

@@ -53,6 +53,7 @@ from microos.integrations.celery._child import (
 from microos.integrations.celery._cluster import FailedSends, failed_sends, with_node
 from microos.integrations.celery._revocations import revocation_of
 from microos.integrations.celery._routing import require_own_task
+from microos.integrations.celery._stored import remove_arguments
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
 from microos.task._submission import GeneratedId
@@ -325,6 +326,7 @@ class _Delivery:
 def _fail(
     task: Any, error: BaseException, *, is_reported: bool = True, has_raised: bool = False
 ) -> NoReturn:
+    remove_arguments(error)
     is_expected = isinstance(error, (TaskRevokedError, *(task.throws or ())))
     kind = ExpectedFailure if is_expected else TaskFailed
     failure = kind(f"{type(error).__name__}: {error}", reason="failed")

@@ -22,7 +22,6 @@ from microos._endpoints.remote import remote
 from microos.errors import (
     ConflictError,
     LimitError,
-    RejectedError,
     UnavailableError,
     UncertainError,
 )
@@ -38,6 +37,7 @@ from microos.integrations.celery._cluster import (
     with_node,
 )
 from microos.integrations.celery._routing import configured_queues, function_name
+from microos.integrations.celery._stored import keep_hidden_in_retry, stored_message
 from microos.task._submission import GeneratedId
 
 REDIS_PRIORITY_OPTIONS = ("priority_steps", "queue_order_strategy")
@@ -148,6 +148,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 def send(message: dict[str, Any], queue: str, priority: int) -> None:
     """Enqueue a message, given in the form of kombu's virtual transports."""
     headers = message["headers"]
+    keep_hidden_in_retry(headers)
     body = ensure_bytes(message["body"])
     envelope = json.dumps({key: value for key, value in message.items() if key != "body"})
     if (size := len(body) + len(envelope.encode())) > limits.TASK_VALUE_MAX:
@@ -158,7 +159,8 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
     due = datetime.fromisoformat(headers["eta"]) if headers.get("eta") else None
     if due is not None and due.tzinfo is None:
         due = due.replace(tzinfo=UTC)
-    function = remote(function_name(headers["task"], queue), returns=Any)
+    name = function_name(headers["task"], queue)
+    function = remote(name, returns=Any)
 
     # A task gets Celery's ID, so that `revoke` and `microos task show` can find it. But a retry or
     # a replacement has the same ID as its predecessor, and Celery doesn't deduplicate. So if that
@@ -167,8 +169,11 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
         """Return whether this message is now stored under `id`."""
         tasks = node.tasks.with_options(id=GeneratedId(id), at=due, priority=priority)
         handle = tasks.enqueue(function, envelope, body)
+        if handle.created or id != plain_id:
+            return True
         # It may be our own earlier try, whose acknowledgment was lost.
-        return bool(handle.created or id != plain_id or _is_stored_in(handle, tag))
+        stored = stored_message(node, id, name)
+        return stored is not None and stored[0].get("properties", {}).get("delivery_tag") == tag
 
     plain_id, tag = str(headers["id"]), message["properties"]["delivery_tag"]
     with suppress(ConflictError):  # The ID belongs to another function.
@@ -177,13 +182,6 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
     # An exchange may copy one message, and so its tag, to several queues.
     suffix = sha256(f"{tag}/{queue}".encode()).hexdigest()[:12]
     with_node(partial(enqueue, id=f"{plain_id}:{suffix}"))
-
-
-def _is_stored_in(handle: Any, tag: str) -> bool:
-    with suppress(RejectedError):  # The task is gone, or we may not read it.
-        arguments = handle.details().arguments.values()
-        return any(isinstance(each, str) and tag in each for each in arguments)
-    return False
 
 
 @cache  # Once is enough.

@@ -1,0 +1,55 @@
+"""Reads a message back from the cluster, and keeps its hidden arguments out of what we store.
+
+A sender hides arguments with `argsrepr` and `kwargsrepr`, which are all that `microos task show`
+displays of a message. Celery itself reveals them in two places, which we would store and show too:
+in the headers of a retry, and in the error that follows the last one.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from contextlib import suppress
+from typing import Any
+
+from celery import current_task
+from celery.exceptions import MaxRetriesExceededError
+
+from microos._endpoints.remote import remote
+from microos.errors import RejectedError
+
+
+def stored_message(node: Any, id: str, function: str) -> tuple[dict[str, Any], bytes] | None:
+    """Return the envelope and the body of a task, or None if it is gone or we may not read it."""
+    with suppress(RejectedError):
+        if message := node.tasks.get(id, remote(function, returns=Any))._celery_message():
+            envelope, body = message
+            return envelope, b64decode(body) if isinstance(body, str) else body
+    return None
+
+
+def keep_hidden_in_retry(headers: dict[str, Any]) -> None:
+    """If the running task is sending its retry, show the same arguments as its own message does."""
+    if not (headers.get("retries") and current_task and current_task.request.id == headers["id"]):
+        return
+    request = current_task.request
+    # A retry with other arguments, or with a description of its own, keeps what it has.
+    default = current_task.app.amqp.as_task_v2(
+        request.id, current_task.name, tuple(request.args or ()), request.kwargs
+    )
+    for name in ("argsrepr", "kwargsrepr"):
+        if headers.get(name) == default.headers[name] and request.get(name) is not None:
+            headers[name] = request.get(name)
+
+
+def remove_arguments(error: BaseException) -> None:
+    """Cut the arguments from Celery's error for too many retries, if it has led to `error`."""
+    pending: list[BaseException | None] = [error]
+    seen = set()
+    while pending:
+        each = pending.pop()
+        if each is None or id(each) in seen:
+            continue
+        seen.add(id(each))
+        pending += [each.__cause__, each.__context__]
+        if isinstance(each, MaxRetriesExceededError):
+            each.args = (str(each).partition(" args:")[0],)
