@@ -240,7 +240,7 @@ CACHED_RESULT_MAX = 64 * KIB
 SEGMENT_BYTES = 8 * MIB
 WAL_BATCH_MAX = 4 * MIB
 SNAPSHOT_CHUNK = 64 * KIB
-SNAPSHOT_MAX = 384 * MIB
+SNAPSHOT_MAX = 448 * MIB
 """The maximum size of a backup and of the state in a Raft snapshot, which is buffered in full.
 
 During a restore, a snapshot also contains the backup (`raft/restore.py`).
@@ -694,6 +694,13 @@ KV_DURABLE_QUOTA = 64 * MIB
 KV_DURABLE_QUOTA_MAX = 128 * MIB
 """The default and maximum quota for all durable buckets, which are part of every snapshot."""
 
+KV_INTERNAL_QUOTAS = {
+    "microos.celery.beat": 4 * MIB,
+    "microos.celery.chords": 64 * MIB,
+    "microos.celery.revoked": 24 * MIB,
+}
+"""The platform's own durable buckets. Each has its own quota, so that none can stop another."""
+
 KV_DURABLE_BUCKETS_MAX = 10_000
 """The maximum number of durable buckets, whose names are stored on every node."""
 
@@ -840,6 +847,7 @@ assert (
     DOCUMENTS_BYTES_MAX
     + HISTORY_BYTES_MAX
     + KV_DURABLE_QUOTA_MAX
+    + sum(KV_INTERNAL_QUOTAS.values())
     + TASK_QUOTA_MAX
     + TASK_QUOTA // 2  # Failed tasks have this much room beyond the quota.
     < SNAPSHOT_MAX

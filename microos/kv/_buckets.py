@@ -13,7 +13,7 @@ from microos.errors import RejectedError
 from microos.kv._bucket import Bucket, BucketOptions, is_visible
 from microos.kv._caching.near_cache import NearCache
 from microos.kv._caching.near_cached_bucket import NearCachedBucket
-from microos.kv._durable.bucket import DurableBucket
+from microos.kv._durable.bucket import DurableBucket, InternalDurableBucket
 from microos.kv._durable.store import DurableStore
 from microos.kv._memory.bucket import (
     BUCKETS_MAX,
@@ -97,6 +97,13 @@ class Buckets:
         """Return one of the platform's own buckets, which applications can't open. Threads: any."""
         options = BucketOptions(name, type, ttl, "quorum", self.timeout)
         return self._ring_bucket(InternalBucket, options, evict=evict)
+
+    def internal_durable(
+        self, name: str, type: type[T], ttl: float | None = None, resource: str = ""
+    ) -> InternalDurableBucket[T]:
+        """Like `internal`, for a bucket in the Raft log. Threads: any."""
+        options = BucketOptions(name, type, ttl, "quorum", self.timeout)
+        return InternalDurableBucket(options, self._kernel, self.driver, self.durable, resource)
 
     def markers_of(self, name: str) -> BucketMarkers:
         """Return the markers of the engine that the settings put a bucket on, for a move."""

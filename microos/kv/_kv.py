@@ -102,6 +102,9 @@ class Kv(Handle):
         self._losses = losses
         self._loaders = loaders
         self._reopen = lru_cache(HANDLES_KEPT, typed=True)(self._open_for_reuse)
+        self._reopen_internal = lru_cache(HANDLES_KEPT)(
+            lambda open_bucket, *arguments, **options: reusable(open_bucket(*arguments, **options))
+        )
 
     @overload
     def bucket(
@@ -277,6 +280,24 @@ class Kv(Handle):
         # A claim must not be evicted from the ring. An engine decides for itself what to evict.
         claims: Any = self.bucket(name, bytes, evict=self._buckets.is_external(name))
         return ResultCache(self._kernel, self._loaders, name, values, claims, ttl, timeout)
+
+    @any_thread
+    def _internal_cache(self, name: str, type: Any, ttl: float | None = None) -> Bucket[Any]:
+        """Return an evictable `Buckets.internal`, for an integration that only has the node."""
+        bucket: Bucket[Any] = self._reopen_internal(
+            self._buckets.internal, name, type, ttl, evict=True
+        )
+        return bucket
+
+    @any_thread
+    def _internal_durable(
+        self, name: str, type: Any, ttl: float | None = None, resource: str = ""
+    ) -> Bucket[Any]:
+        """Return `Buckets.internal_durable`, for an integration that only has the node."""
+        bucket: Bucket[Any] = self._reopen_internal(
+            self._buckets.internal_durable, name, type, ttl, resource
+        )
+        return bucket
 
     async def _wait_ready(self) -> None:
         """Wait until this node is in the ring and every slot of the store is fully replicated.

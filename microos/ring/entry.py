@@ -61,6 +61,13 @@ OVERHEAD_MAX = ENTRY_OVERHEAD + EVICTABLE_OVERHEAD + 2 * (33 + 15)
 
 SEPARATOR = b"\0"
 
+CELERY_RESULTS = "celery.results"
+"""The one bucket whose values are evictable whoever has written them.
+
+Celery stores a result for every task, which mostly nobody reads, and which must never take the room
+of a session. A mirror of format 6 has them without the flag, so they get it when they are loaded.
+"""
+
 NO_EXPIRY = bytes(6)
 """The expiry field of an entry without a TTL. This is the common case, so hot paths check for this
 value first.
@@ -158,6 +165,13 @@ def is_tombstone(entry: bytes) -> bool:
 def is_evictable(entry: bytes) -> bool:
     """Return whether an owner that is short of memory may evict the value."""
     return entry[FLAGS_OFFSET] & (EVICTABLE | TOMBSTONE) == EVICTABLE
+
+
+def as_evictable(entry: bytes) -> bytes:
+    if is_tombstone(entry):
+        return entry
+    flags = entry[FLAGS_OFFSET] | EVICTABLE
+    return entry[:FLAGS_OFFSET] + bytes([flags]) + entry[FLAGS_OFFSET + 1 :]
 
 
 def is_conditional(entry: bytes) -> bool:

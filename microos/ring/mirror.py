@@ -16,10 +16,13 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import Decoder
 from microos.ring.entry import (
+    CELERY_RESULTS,
     EXPIRY_MAX,
     NO_VERSION,
     SEPARATOR,
+    as_evictable,
     is_tombstone,
+    name_of,
     shift_expiry,
     slot_of_name,
     stamp_of,
@@ -114,12 +117,15 @@ def fill(
     shift_ms = -EXPIRY_MAX if owner_now is None else int((now - owner_now) * 1000.0)
     now_ms = int(now * 1000.0)
     watermark_slots = {watermark_name(slot): slot for slot in range(SLOTS)}
+    results = name_of(CELERY_RESULTS, b"")
     for name, saved in contents.items():
         if name in watermark_slots:
             store.raise_gc_watermark(watermark_slots[name], saved)
         elif name != HEADER:
             slot = slot_of_name(name)
             entry = shift_expiry(saved, shift_ms, now_ms)
+            if name.startswith(results):
+                entry = as_evictable(entry)
             # If the limit has been lowered, cached values give way. All others are kept regardless.
             if not store.has_room(slot, name, entry):
                 store.make_room(slot, name, entry)

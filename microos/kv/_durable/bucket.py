@@ -331,6 +331,48 @@ class DurableBucket(Bucket[T]):
         return f"<Bucket {self.name} durable>"
 
 
+class InternalDurableBucket(DurableBucket[T]):
+    """One of the buckets in `limits.KV_INTERNAL_QUOTAS`.
+
+    Applications can't open a bucket of that name, so it needs no reservation, and never moves. As
+    with the platform's other commands, a write doesn't require the voters to have data directories.
+
+    Args:
+        resource: The bucket name by which the access policy guards this one, or empty if it doesn't.
+    """
+
+    def __init__(
+        self,
+        options: BucketOptions,
+        kernel: Kernel,
+        driver: StoreDriver,
+        store: DurableStore,
+        resource: str,
+    ) -> None:
+        assert options.name in limits.KV_INTERNAL_QUOTAS
+        super().__init__(options, kernel, driver, store)
+        self._resource = resource
+
+    async def count(self, prefix: str = "") -> int:
+        """Return how many keys have a prefix, which may include some that have just expired."""
+        deadline = await self._begin(self._timeout, writes=False)
+        return await self._store.count(self._prefix + prefix.encode(), deadline)
+
+    async def _begin(self, wait: float, *, writes: bool, reads: bool = False) -> float:
+        deadline = self._clock.now() + wait
+        await self._kernel.log.wait_joined(deadline)
+        if self._resource:
+            require_access(self._kernel.access, "kv.write" if writes else "kv.read", self._resource)
+        return deadline
+
+    @in_caller
+    async def _begin_write(self, wait: float, *, reads: bool = False) -> float:
+        return await in_node(self._begin(wait, writes=True))
+
+    def _kind(self, operations: str) -> None:
+        """Exempt the platform's writes from being refused."""
+
+
 class _DurableUpdateTarget:
     """Adapts one key to the `UpdateCombiner`, with its entry as state. Threads: one at a time."""
 

@@ -23,10 +23,13 @@ Invariants:
   so a busy counter would otherwise starve every `update` and `expire` of that key.
 - A bucket is sealed before its location stops being the cluster. A node checks the location before
   it submits a write, which could otherwise arrive after the change.
+- The application's buckets share one quota. Each of the platform's own has another, so neither
+  side can take the other's room.
 
 Threads: node only.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from itertools import islice, takewhile
 from typing import Annotated, Any
@@ -79,6 +82,11 @@ Entry = Annotated[bytes, msgspec.Meta(min_length=HEADER_SIZE)]
 _Version = Annotated[bytes, msgspec.Meta(min_length=VERSION_SIZE, max_length=VERSION_SIZE)]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Bucket = Annotated[str, msgspec.Meta(max_length=limits.KV_BUCKET_LENGTH)]
+
+_INTERNAL_QUOTAS = {name.encode(): quota for name, quota in limits.KV_INTERNAL_QUOTAS.items()}
+
+_APPLICATION = b""
+"""Stands for all buckets that aren't in `_INTERNAL_QUOTAS`."""
 
 _decode_integer = msgspec.msgpack.Decoder(int).decode
 
@@ -208,8 +216,8 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
             (expiry_of(entry), name) for name, entry in entries.items() if expiry_of(entry)
         )
         """The expiry time and name of each key that has a TTL, earliest first."""
-        self.size = sum(map(cost_of, entries, entries.values()))
-        """The number of bytes that count against the quota."""
+        self._sizes = _sizes_of(entries)
+        """The number of bytes that count against each quota, by `_payer_of`."""
 
     def dump(self) -> _DurableSnapshot:
         return _DurableSnapshot(
@@ -389,15 +397,22 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         return DurableWritten(self.revision)
 
     def _require_room(self, changes: dict[bytes, bytes | None]) -> None:
-        """Raise `LimitError` if storing these entries would exceed the quota."""
-        growth = 0
+        """Raise `LimitError` if storing these entries would exceed a quota."""
+        growths: dict[bytes, int] = {}
         for name, entry in changes.items():
-            growth += _cost(name, entry) - _cost(name, self._entries.get(name))
-        # A write that needs no more room always succeeds, even if the quota has been lowered.
-        if growth > 0 and self.size + growth > self.quota:
+            payer = _payer_of(name)
+            growth = _cost(name, entry) - _cost(name, self._entries.get(name))
+            growths[payer] = growths.get(payer, 0) + growth
+        for payer, growth in growths.items():
+            size, quota = self._sizes[payer], _INTERNAL_QUOTAS.get(payer, self.quota)
+            # A write that needs no more room always succeeds, even if the quota has been lowered.
+            if growth <= 0 or size + growth <= quota:
+                continue
+            usage = f"{size} of {quota} bytes are in use and the write requires {growth} more"
+            if payer != _APPLICATION:
+                raise LimitError(f"bucket {payer.decode()!r} is full: {usage}", reason="quota")
             raise LimitError(
-                f"durable bucket quota exceeded: {self.size} of {self.quota} bytes are in use and "
-                f"the write requires {growth} more; delete unused keys, increase "
+                f"durable bucket quota exceeded: {usage}; delete unused keys, increase "
                 "`kv.durable_quota` on the voters, or move the bucket to PostgreSQL",
                 reason="quota",
             )
@@ -408,7 +423,7 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
 
     def _replace(self, name: bytes, new: bytes | None) -> None:
         old = self._entries.get(name)
-        self.size += _cost(name, new) - _cost(name, old)
+        self._sizes[_payer_of(name)] += _cost(name, new) - _cost(name, old)
         if old is not None and expiry_of(old):
             self._expiries.remove((expiry_of(old), name))
         if new is not None:
@@ -423,6 +438,15 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
 
     def __len__(self) -> int:
         return len(self._entries)
+
+    @property
+    def size(self) -> int:
+        """The number of bytes that count against the application's quota."""
+        return self._sizes[_APPLICATION]
+
+    @property
+    def application_keys(self) -> int:
+        return len(self) - sum(self.count(bucket + SEPARATOR) for bucket in _INTERNAL_QUOTAS)
 
     @property
     def next_expiry(self) -> int | None:
@@ -448,6 +472,11 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         names = self._names.irange(max(prefix, after), inclusive=(after < prefix, True))
         return list(islice(takewhile(lambda name: name.startswith(prefix), names), count))
 
+    def count(self, prefix: bytes) -> int:
+        """Return how many names `scan` would find with this prefix, in O(log n) time."""
+        after_all = prefix.ljust(limits.KV_NAME_MAX + 1, b"\xff")
+        return int(self._names.bisect_left(after_all) - self._names.bisect_left(prefix))
+
     def buckets(self) -> list[bytes]:
         """Return the sorted names of the non-empty buckets."""
         buckets: list[bytes] = []
@@ -467,7 +496,20 @@ class DurableStateMachine(TypedStateMachine[Command, Result, _DurableSnapshot]):
         assert list(self._names) == sorted(entries)
         expiries = [(expiry_of(entry), name) for name, entry in entries.items() if expiry_of(entry)]
         assert list(self._expiries) == sorted(expiries)
-        assert self.size == sum(map(cost_of, entries, entries.values()))
+        assert self._sizes == _sizes_of(entries)
+
+
+def _payer_of(name: bytes) -> bytes:
+    """Return the internal bucket against whose quota a key counts, or `_APPLICATION`."""
+    bucket, _, _ = name.partition(SEPARATOR)
+    return bucket if bucket in _INTERNAL_QUOTAS else _APPLICATION
+
+
+def _sizes_of(entries: dict[bytes, bytes]) -> Counter[bytes]:
+    sizes: Counter[bytes] = Counter()
+    for name, entry in entries.items():
+        sizes[_payer_of(name)] += cost_of(name, entry)
+    return sizes
 
 
 def _cost(name: bytes, entry: bytes | None) -> int:

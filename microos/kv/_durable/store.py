@@ -117,6 +117,10 @@ class GetDurableUsage(msgspec.Struct, frozen=True, array_like=True, tag=4):
     pass
 
 
+class DurableCount(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    prefix: Name
+
+
 class DurableUsage(msgspec.Struct, frozen=True, array_like=True):
     """Cluster-wide usage of durable buckets, as returned by `Kv.durable_usage`.
 
@@ -143,6 +147,7 @@ class DurableReadResponse(msgspec.Struct, frozen=True, array_like=True):
     """The requested entries in order, truncated to fit in one response."""
     names: Sequence[Name] = ()
     usage: DurableUsage = DurableUsage()
+    count: int = 0
 
 
 class PollDurableChanges(msgspec.Struct, frozen=True, array_like=True):
@@ -157,7 +162,7 @@ class DurableKeyChanges(msgspec.Struct, frozen=True, array_like=True):
     """Hashes of the changed keys' names, or None if any key may have changed."""
 
 
-DurableReadRequest = DurableGet | DurableScan | EndUpdateTurn | GetDurableUsage
+DurableReadRequest = DurableGet | DurableScan | DurableCount | EndUpdateTurn | GetDurableUsage
 _decode_request: Decoder[DurableReadRequest] = Decoder(DurableReadRequest)
 _decode_response: Decoder[DurableReadResponse] = Decoder(DurableReadResponse)
 _decode_turn: Decoder[BeginUpdateTurn] = Decoder(BeginUpdateTurn)
@@ -249,7 +254,7 @@ class DurableStore:
     def _keys_at_risk(self) -> HandoverBacklog | None:
         """Report the keys that will be lost because the last nodes have no data directory."""
         kernel = self._kernel
-        count = len(self.state_machine)
+        count = self.state_machine.application_keys
         if not count or not kernel.log.is_local:
             return None
         if kernel.log.is_durable() or kernel.members.staying():
@@ -271,6 +276,9 @@ class DurableStore:
     async def scan(self, prefix: bytes, after: bytes, deadline: float) -> Sequence[bytes]:
         """Return the next page of up to `limits.KV_BULK_KEYS` key names."""
         return (await self._read_query.query(DurableScan(prefix, after), deadline)).names
+
+    async def count(self, prefix: bytes, deadline: float) -> int:
+        return (await self._read_query.query(DurableCount(prefix), deadline)).count
 
     async def usage(self, deadline: float) -> DurableUsage:
         return (await self._read_query.query(GetDurableUsage(), deadline)).usage
@@ -619,6 +627,8 @@ class DurableStore:
             case DurableScan(prefix, after):
                 page = self.state_machine.scan(prefix, after, limits.KV_BULK_KEYS)
                 return DurableReadResponse(names=page)
+            case DurableCount(prefix):
+                return DurableReadResponse(count=self.state_machine.count(prefix))
             case EndUpdateTurn(name):
                 # The update wrote nothing, so no command will end its turn. It gets the entry to
                 # check that its earlier read wasn't stale.
@@ -630,7 +640,7 @@ class DurableStore:
     def _local_usage(self) -> DurableUsage:
         state_machine = self.state_machine
         return DurableUsage(
-            keys=len(state_machine),
+            keys=state_machine.application_keys,
             size=state_machine.size,
             quota=state_machine.quota,
             buckets=tuple(name.decode(errors="replace") for name in state_machine.buckets()),
@@ -682,7 +692,7 @@ class DurableStore:
         state_machine = self.state_machine
         if self._kernel.log.is_local and not self._kernel.settings.client:
             for name, help, value in (
-                ("keys", "Keys in durable buckets.", len(state_machine)),
+                ("keys", "Keys in durable buckets.", state_machine.application_keys),
                 ("bytes", "Bytes of the durable quota in use.", state_machine.size),
                 ("quota_bytes", "Combined quota for all durable buckets.", state_machine.quota),
             ):

@@ -22,7 +22,7 @@ from microos.kv._memory.coordinator import BeginOperation, StoreCoordinator
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.update import RingUpdateTarget
 from microos.ring.core import StoreCore
-from microos.ring.entry import EVICTABLE, HEADER_SIZE, SEPARATOR, name_of, ttl_to_ms
+from microos.ring.entry import CELERY_RESULTS, EVICTABLE, HEADER_SIZE, SEPARATOR, name_of, ttl_to_ms
 from microos.ring.get import UNDECIDED
 from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW, CounterValue
 from microos.ring.messages import Increment
@@ -53,7 +53,7 @@ class RingBucket(Bucket[T]):
         self._access = access
         self._durable = durable
         self._cache = near_cache
-        self._flags = EVICTABLE if evict else 0
+        self._flags = EVICTABLE if evict or self.name == CELERY_RESULTS else 0
         self._is_guarded = is_guarded(self.name)
         self._seed = seed_of(self.name)
         self._prefix = name_of(self.name, b"")
