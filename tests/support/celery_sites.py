@@ -74,7 +74,7 @@ class Site:
         (path / "journal").touch()
         (path / "log").touch()
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("MICROOS_")}
-        self.environment |= environment_with("microos[cli,celery]", "redis").variables
+        self.environment |= environment_with("microos[cli,celery]", "redis", "packaging").variables
         self.environment |= {
             "SITE_PATH": str(path),
             "SITE_URL": "microos://" if redis is None else redis.url,
