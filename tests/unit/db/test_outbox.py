@@ -41,6 +41,7 @@ from microos._base.security.access import Actor, Identity, on_behalf_of
 from microos._kernel.observability import engines
 from microos.db import _outbox_table, _outbox_tasks, _service, copy_database, outbox_table
 from microos.db._sql_connections import SQLConnections
+from microos.db._sql_identity import VerifiedConnections
 from microos.db._workers import DatabaseThreadPool
 from microos.errors import (
     ConflictError,
@@ -460,16 +461,16 @@ def in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     async def forever(*_: object) -> None:
         await trio.sleep_forever()
 
-    opened: list[SQLConnections] = []
+    opened: list[VerifiedConnections] = []
 
-    def connections(*arguments: Any, **options: Any) -> SQLConnections:
-        opened.append(SQLConnections(*arguments, **options))
+    def connections(*arguments: Any, **options: Any) -> VerifiedConnections:
+        opened.append(VerifiedConnections(*arguments, **options))
         return opened[-1]
 
     # Simulated time doesn't wait for other threads.
     monkeypatch.setattr(DatabaseThreadPool, "run", run_inline)
     monkeypatch.setattr(engines.EngineMonitor, "_watch", forever)
-    monkeypatch.setattr(_outbox_table, "SQLConnections", connections)
+    monkeypatch.setattr(_outbox_table, "VerifiedConnections", connections)
     yield
     for each in opened:
         each.close()  # A crashed node doesn't close its connections.
