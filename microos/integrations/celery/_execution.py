@@ -229,6 +229,7 @@ class _Delivery:
 
     def _report_time_limit(self) -> NoReturn:
         limit = self.request.time_limits[0] or self._task.time_limit
+        limit = limit or self._app.conf.task_time_limit
         request, error = self.request, TimeLimitExceeded(limit)
         announced = []
 
@@ -298,6 +299,9 @@ class _Delivery:
         **_: Any,
     ) -> None:
         """Run the task right here, within its time limits."""
+        # Before Celery 5.7, these settings are the pool's defaults, rather than the tasks'.
+        timeout = timeout or self._app.conf.task_time_limit
+        soft_timeout = soft_timeout or self._app.conf.task_soft_time_limit
         accept_callback(os.getpid(), monotonic())
         if timeout:
             self._attempt.limit_time(timeout)

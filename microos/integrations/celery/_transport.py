@@ -36,12 +36,10 @@ from microos.integrations.celery._cluster import (
     require_plain_url,
     with_node,
 )
+from microos.integrations.celery._priorities import task_priority
 from microos.integrations.celery._routing import configured_queues, function_name
 from microos.integrations.celery._stored import keep_hidden_in_retry, stored_message
 from microos.task._submission import GeneratedId
-
-REDIS_PRIORITY_OPTIONS = ("priority_steps", "queue_order_strategy")
-"""Transport options that show an application to be written for Redis, where 0 is most urgent."""
 
 BEAT = "celery.apps.beat"
 
@@ -63,9 +61,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             _control.run_command(message)
         elif "task" in message["headers"]:
             options = self.connection.client.transport_options
-            priority = min(int(properties["priority"] or 0), limits.TASK_PRIORITY_MAX)
-            if any(name in options for name in REDIS_PRIORITY_OPTIONS):
-                priority = -priority
+            priority = task_priority(properties["priority"], options)
             try:
                 for queue in self._queues_for(exchange, routing_key):
                     _warn_if_unknown(queue)
@@ -187,6 +183,8 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
 @cache  # Once is enough.
 def _warn_if_unknown(queue: str) -> None:
     apps = bridged_apps()
+    if queue.endswith(".dq2") and any(app.conf.worker_direct for app in apps):
+        return  # Each worker adds the queue for its own name.
     if apps and not any(queue in configured_queues(app) for app in apps):
         logger.warning(
             "no setting names the queue %r, so its tasks wait for a worker that is started with "

@@ -143,6 +143,7 @@ class ProjectNode(_LazyNode):  # type: ignore[misc]
             services = self._services_to_serve()
             if bridge := _project.celery_bridge():
                 settings = bridge.with_worker_settings("", settings)
+                bridge.warn_of_ignored_settings("", settings)
         else:
             settings = self._settings_for_command(configured)
             services = []
@@ -185,7 +186,8 @@ def all_services() -> list[Service]:
         project_service = queue_service()
     services = [project_service, *_project.declared_services()]
     if bridge := _project.celery_bridge():
-        services += bridge.celery_services("", _project.project_options().settings)
+        settings = bridge.with_worker_settings("", _project.project_options().settings)
+        services += bridge.declare_services("", settings)
     return services
 
 
