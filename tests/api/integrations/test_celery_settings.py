@@ -22,6 +22,10 @@ from microos.integrations.celery import celery_services
 Start = Callable[..., str]
 
 
+def ship() -> None:
+    pass
+
+
 @pytest.fixture
 def start(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Iterator[Start]:
     """Return a function that declares an application's services, and returns the warning."""
@@ -36,7 +40,7 @@ def start(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> 
             app.config_from_object(SimpleNamespace(**conf), namespace=namespace)
         else:
             app.conf.update({"result_backend": "microos://"} | conf)
-        app.task(name="shop.ship", shared=False, **options or {})(lambda: None)
+        app.task(name="shop.ship", shared=False, **options or {})(ship)
         for name in [name for name in app.tasks if not name.startswith(("celery.", "shop.ship"))]:
             del app.tasks[name]  # Other tests have shared these with every application.
         monkeypatch.setitem(sys.modules, "configured_shop", SimpleNamespace(app=app))
@@ -141,7 +145,7 @@ def test_what_has_no_effect_causes_a_warning(start: Start, conf: Any, named: str
         ({"broker_transport": "memory"}, "broker_transport"),
         ({"task_queues": [Queue("celery", message_ttl=5)]}, "x-message-ttl"),
         ({"task_routes": {"shop.*": {"queue": Queue("few", max_length=1)}}}, "x-max-length"),
-        ({"options": {"Strategy": lambda *_: None}}, "Strategy of shop.ship"),
+        ({"options": {"Strategy": "builtins:print"}}, "Strategy of shop.ship"),
     ],
 )
 def test_what_would_change_an_outcome_stops_the_worker(start: Start, conf: Any, named: str) -> None:
