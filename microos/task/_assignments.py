@@ -15,7 +15,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import Decoder
 from microos._kernel.consensus.ask_member.queries import MemberQuery
-from microos.task._record import Number, TaskOrigin, id_of
+from microos.task._record import Checkpoint, Number, TaskOrigin, id_of
 from microos.task._store import POLL_WAIT, TaskStore
 
 RESPONSE_BYTES = 4 * limits.MIB
@@ -49,6 +49,9 @@ class Assignment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_compensation: bool = False
     priority: int = 0
     interruptions: int = 0
+    checkpoint: Checkpoint | None = None
+    retried_at: float | None = None
+    """The Unix time at which somebody last retried the task after it had finished, if ever."""
 
 
 class PollAssignments(msgspec.Struct, frozen=True, array_like=True):
@@ -149,6 +152,8 @@ class AssignmentFeed:
                     setbacks=task.failures + task.crashes,
                     failures=task.failures,
                     interruptions=task.interruptions,
+                    checkpoint=task.checkpoint,
+                    retried_at=task.enqueued if task.retried_origin else None,
                     is_compensation=task.compensates is not None,
                     expires=task.expires,
                     priority=task.priority,

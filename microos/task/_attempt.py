@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from math import inf
 from typing import NamedTuple, Protocol
 
@@ -26,13 +27,20 @@ from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.execution.handle import HandlerDeadline
 from microos._kernel.execution.portal.activity import Activity
 from microos._kernel.execution.portal.portal import Portal
-from microos.errors import MicroosError, RejectedError, RemoteError
+from microos.errors import (
+    LeaseLostError,
+    MicroosError,
+    RejectedError,
+    RemoteError,
+    UnavailableError,
+    UncertainError,
+)
 from microos.rpc.failure import error_to_frame
 from microos.task._assignments import Assignment
-from microos.task._commands import AttemptOutcome
+from microos.task._commands import AttemptOutcome, RecordCheckpoint
 from microos.task._current import CurrentTask, RetryLater, running_attempt
 from microos.task._function import BoundTask
-from microos.task._steps import AttemptSteps
+from microos.task._steps import RETRY_DELAY, TIMEOUT, AttemptSteps
 from microos.task._store import TaskStore
 
 CANCELLATION_GRACE = 5.0
@@ -384,6 +392,28 @@ class LocalAttempt:
     def limit_time(self, seconds: float) -> None:
         """Have a child killed after so many seconds from now, instead of at its timeout."""
         self._listener.on_time_limit(seconds)
+
+    def checkpoint(self, stage: str) -> None:
+        """Store a `Checkpoint` from a `def` function, and wait for as long as that takes.
+
+        Raises:
+            LeaseLostError: If this is no longer the task's attempt, so that it mustn't go on.
+        """
+        task, store = self._assignment, self._host.store()
+        request = RecordCheckpoint(task.id, task.name, task.fence, stage)
+        if not store.front_ends.threads.run(self._commit_checkpoint(store, request)):
+            raise LeaseLostError(
+                f"attempt {task.attempt} of task {task.id!r} can't go on, because it has been "
+                "stopped, been cancelled or lost its lease",
+                reason="revoked",
+            )
+
+    async def _commit_checkpoint(self, store: TaskStore, request: RecordCheckpoint) -> bool:
+        while not self.has_ended:
+            with suppress(UnavailableError, UncertainError):
+                return (await store.submit([request], TIMEOUT)).verdicts == ("done",)
+            await store.kernel.runtime.clock.sleep(RETRY_DELAY)
+        return False
 
     def note_preparing(self, is_preparing: bool) -> None:
         """Say whether the death of a child would be a failure to start, rather than a crash."""

@@ -236,6 +236,15 @@ class AddCompensation(msgspec.Struct, frozen=True, array_like=True, tag=10):
     arguments: _Value
 
 
+class RecordCheckpoint(msgspec.Struct, frozen=True, array_like=True, tag=11):
+    """Replace the task's `Checkpoint`."""
+
+    id: TaskId
+    name: TaskName
+    fence: Number
+    stage: Annotated[str, msgspec.Meta(max_length=32)]
+
+
 TaskOperation = (
     EnqueueTask
     | DelayEvent
@@ -247,6 +256,7 @@ TaskOperation = (
     | UpdateAttempt
     | RecordStep
     | AddCompensation
+    | RecordCheckpoint
 )
 
 

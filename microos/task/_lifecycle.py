@@ -176,6 +176,7 @@ class Lifecycle:
         task.error = error
         task.reason = reason
         task.is_overdue = False
+        task.checkpoint = None
         task.routing = TaskRouting(task.routing.region, task.routing.failed_on)  # For a retry.
         task.finished = self._entry.wall_time
         task.retained_since = self._entry.uptime

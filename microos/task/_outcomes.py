@@ -8,12 +8,22 @@ from microos.task._commands import (
     FinishAttempt,
     FunctionSpec,
     PauseWorker,
+    RecordCheckpoint,
     UpdateAttempt,
+    Verdict,
 )
 from microos.task._entry import CurrentEntry
 from microos.task._lifecycle import RELEASES_MAX, Lifecycle
 from microos.task._placement import Placement
-from microos.task._record import DECLARED_ERROR, HANDLED, WAITING, TaskRecord, TaskRouting, task_key
+from microos.task._record import (
+    DECLARED_ERROR,
+    HANDLED,
+    WAITING,
+    Checkpoint,
+    TaskRecord,
+    TaskRouting,
+    task_key,
+)
 from microos.task._sagas import Sagas
 from microos.task._table import TaskTable, keys_until
 from microos.task._worker_table import AssignedAttempt, WorkerTable
@@ -68,6 +78,18 @@ class AttemptOutcomes:
             self._end_attempt(fence, outcome or presumed, is_worker_lost=True)
         self._workers.remove(session, self._entry.uptime)
         self._entry.notified.add(session)
+
+    def lose_restored_worker(self, session: int) -> None:
+        """Remove a worker of an earlier epoch, and let its tasks start over.
+
+        A restore goes back to when they were running. Whatever they did next has been undone, in
+        the cluster at least, so their checkpoints mustn't keep them from doing it again.
+        """
+        for attempt in self._workers.state.workers[session].attempts.values():
+            if not attempt.is_cancelled and (task := self._tasks[attempt.key]).checkpoint:
+                task.checkpoint = None
+                self._tasks.put(attempt.key, task)
+        self.lose_worker(session, AttemptOutcome("interrupted", "the data was restored"))
 
     def finish_attempt(self, report: FinishAttempt) -> None:
         """End the attempt that a worker reports on, or accept a late success from a lost worker."""
@@ -229,6 +251,8 @@ class AttemptOutcomes:
             may_retry = is_retryable and task.failures < function.attempts
 
         self._lifecycle.add_to_history(task, reason, outcome.error)
+        if task.checkpoint is not None and not task.checkpoint.outcome:
+            task.checkpoint = Checkpoint(task.checkpoint.stage, reason)
         if may_retry:
             self._wait_again(key, task, outcome)
         else:
@@ -270,13 +294,20 @@ class AttemptOutcomes:
         self._tasks.shorten_errors_if_full(key, task)
         self._tasks.put(key, task)
 
+    def record_checkpoint(self, request: RecordCheckpoint) -> Verdict:
+        key = task_key(request.name, request.id)
+        task = self._tasks.running(key, request.name, request.fence)
+        if task is None:
+            return "stale"
+        task.checkpoint = Checkpoint(request.stage)
+        self._tasks.put(key, task)
+        return "done"
+
     def update_attempt(self, update: UpdateAttempt) -> None:
         """Store a worker's progress report, unless its attempt is no longer the running one."""
         key = task_key(update.name, update.id)
-        task = self._tasks.get(key)
-        if task is None or task.state != "running":
-            return
-        if (task.name, task.fence) != (update.name, update.fence):
+        task = self._tasks.running(key, update.name, update.fence)
+        if task is None:
             return
         task.progress = update.progress
         task.progress_message = update.progress_message

@@ -390,6 +390,19 @@ class CompensatedTask(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
 
 
+class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How far a task has got, for a framework that decides itself what runs again, as Celery does.
+
+    An assignment doesn't show that an attempt has begun: it may have waited on its worker, or have
+    gone to one that was already dead. So the attempt stores this before it does what mustn't be
+    repeated, and later attempts read it.
+    """
+
+    stage: str
+    outcome: str = ""
+    """How the attempt that stored it has ended, as in `TaskAttempt.outcome`."""
+
+
 TaskOrigin = tuple[int, float]
 """The serial number and the time with which a task was enqueued. Unlike an ID, it isn't reused."""
 
@@ -472,6 +485,8 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
 
     wrapped: str = ""
     """See `EnqueueTask.wrapped`. Format 6 lacks it, so it is only encoded if it isn't empty."""
+    checkpoint: Checkpoint | None = None
+    """The latest one, until the task finishes. Like `wrapped`, it is only encoded if it is set."""
 
     @property
     def origin(self) -> TaskOrigin:
@@ -546,7 +561,8 @@ _tail_of = attrgetter(*TaskRecord.__struct_fields__[_TAIL_START:])
 _EMPTY_TAIL = _tail_of(TaskRecord(""))
 _EMPTY_TAIL_SIZE = sum(len(encode(each)) for each in _EMPTY_TAIL)
 _SHORT_HEADER = encode([None] * _TAIL_START)[:_ARRAY_HEADER_SIZE]
-_UNWRAPPED_HEADER = encode([None] * (len(TaskRecord.__struct_fields__) - 1))[:_ARRAY_HEADER_SIZE]
+_FORMAT_6_LENGTH = TaskRecord.__struct_fields__.index("wrapped")
+_FORMAT_6_HEADER = encode([None] * _FORMAT_6_LENGTH)[:_ARRAY_HEADER_SIZE]
 
 
 def encode_task(task: TaskRecord) -> bytes:
@@ -556,9 +572,9 @@ def encode_task(task: TaskRecord) -> bytes:
     """
     # Each result is a copy, which is half the size, because the encoder over-allocates.
     data = memoryview(encode(task))
-    if task.wrapped:
+    if task.wrapped or task.checkpoint:
         return bytes(data)
     # Cut the empty fields off the MessagePack array, and give it a header with the lower count.
     if _tail_of(task) != _EMPTY_TAIL:
-        return _UNWRAPPED_HEADER + data[_ARRAY_HEADER_SIZE:-1]
+        return _FORMAT_6_HEADER + data[_ARRAY_HEADER_SIZE:-2]
     return _SHORT_HEADER + data[_ARRAY_HEADER_SIZE:-_EMPTY_TAIL_SIZE]

@@ -47,10 +47,7 @@ class Sagas:
 
     def _fenced_task(self, request: RecordStep | AddCompensation) -> TaskRecord | None:
         """Return a request's task, or None unless the request comes from its running attempt."""
-        task = self._tasks.get(task_key(request.name, request.id))
-        if task is None or task.state != "running" or task.name != request.name:
-            return None
-        return task if task.fence == request.fence else None
+        return self._tasks.running(task_key(request.name, request.id), request.name, request.fence)
 
     def record_step(self, request: RecordStep) -> Verdict:
         """Store a step's result in its task's record, if the running attempt has sent it."""

@@ -47,7 +47,6 @@ from microos.task._commands import (
     AddCompensation,
     AdvanceSchedule,
     AdvanceTasks,
-    AttemptOutcome,
     ChangeTask,
     Command,
     DelayEvent,
@@ -55,6 +54,7 @@ from microos.task._commands import (
     ExpireTasks,
     FinishAttempt,
     PauseWorker,
+    RecordCheckpoint,
     RecordStep,
     RegisterWorker,
     RescheduleTask,
@@ -224,9 +224,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._epoch = stamp.epoch
             sessions = list(self.workers.state.workers)
             for session in sessions:
-                self._outcomes.lose_worker(
-                    session, AttemptOutcome("interrupted", "the data was restored")
-                )
+                self._outcomes.lose_restored_worker(session)
             if sessions:
                 self.workers.forget_undeclared(self.uptime)
         self._log_time = stamp.time
@@ -270,6 +268,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 self._outcomes.finish_attempt(operation)
             case UpdateAttempt():
                 self._outcomes.update_attempt(operation)
+            case RecordCheckpoint():
+                return self._outcomes.record_checkpoint(operation)
             case RecordStep():
                 return self._sagas.record_step(operation)
             case AddCompensation():

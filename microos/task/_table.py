@@ -239,6 +239,13 @@ class TaskTable:
     def __getitem__(self, key: str) -> TaskRecord:
         return decode_task(self.state.records[key])
 
+    def running(self, key: str, name: str, fence: int) -> TaskRecord | None:
+        """Return a function's task, or None unless this is the number of its running attempt."""
+        task = self.get(key)
+        if task is None or (task.state, task.name, task.fence) != ("running", name, fence):
+            return None
+        return task
+
     def recall(self, key: str) -> TaskRecord | None:
         """Like `get`, but also make up a record for a task of which only the outcome is left."""
         if (task := self.get(key)) is not None:
