@@ -1,17 +1,7 @@
-"""Celery's result backend, on the buckets `celery.results` and `celery.chords`.
+"""Celery's result backend.
 
-A chord's body must start once, after all parts of its header have finished. Counting the parts
-isn't enough, because a part that runs twice would start the body early. So the counter only hands
-out sequence numbers:
-
-    GROUP          its size, and who is starting its body
-    GROUP/slots    how many numbers have been handed out
-    GROUP/1 ...    a part's task ID, position and outcome
-
-A part takes a number, stores itself under it, and then reads the counter again. Of any parts that
-finish at the same time, the last to read therefore sees all the others. Once enough numbers are
-taken, it reads their entries, and counts the distinct task IDs. A repeated part only wastes a
-number, and so does one that dies before it has stored itself, so every step is safe to repeat.
+Results are in the bucket `celery.results`, and give way when the store is full. Chords must not, so
+they are kept elsewhere (`_chords.py`).
 """
 
 from __future__ import annotations
@@ -19,12 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from hashlib import sha256
 from math import inf
 from typing import Any
 from uuid import uuid4
 
-import msgspec
 from celery import states
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
@@ -33,38 +21,24 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import ResultSet, allow_join_result
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import ensure_bytes
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.telemetry.log_record import safe_excerpt
 from microos.errors import LimitError, UnavailableError, UncertainError
+from microos.integrations.celery._chords import NOBODY, Chord, Part, shape_of, starter_tag
 from microos.integrations.celery._cluster import (
-    RETENTION,
     URL,
     failed_sends,
     logger,
     require_plain_url,
     with_node,
 )
+from microos.ring.entry import CELERY_RESULTS
 from microos.task._current import running_attempt
 
 POLL_INTERVAL = 0.005
 """The first pause of a caller that waits for a result. Later ones are a tenth of its wait."""
-
-
-class _Chord(msgspec.Struct):
-    size: int | None = None
-    """The number of parts, which Celery only knows just before it sends the last one."""
-    added: frozenset[str] = frozenset()
-    """The IDs of the further parts that tasks have added with `add_to_chord`."""
-    starter: str = ""
-    """The microos task that is starting the body. If it dies, its next attempt does."""
-
-
-class _Part(msgspec.Struct):
-    id: str
-    position: float
-    outcome: bytes
-    """The state and the result, in the application's serializer."""
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -79,7 +53,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     # Results.
 
     def _results(self, node: Any) -> Any:
-        return node.kv.bucket("celery.results", bytes, ttl=self.expires or None)
+        return node.kv.bucket(CELERY_RESULTS, bytes, ttl=self.expires or None, evict=True)
 
     def get(self, key: bytes) -> Any:
         return with_node(lambda node: self._results(node).get(key))
@@ -102,12 +76,22 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         request: Any = None,
         **options: Any,
     ) -> Any:
-        """Store a task's state, with fewer details if they are too large.
+        """Store a task's state, with fewer details if they are too large, or not at all.
 
-        If a failure can't be stored, Celery doesn't call the error callbacks either, and whoever
-        waits for the result waits forever.
+        If this raises, Celery neither tells the task's chord nor calls its error callbacks.
         """
-        store = partial(super().store_result, task_id, state=state, **options)
+        store_or_raise = partial(super().store_result, task_id, state=state, **options)
+
+        def store(value: Any, **details: Any) -> Any:
+            try:
+                return store_or_raise(value, **details)
+            except LimitError as error:
+                if error.reason != "quota":
+                    raise
+                # All other results have been evicted already, so this one gives way too.
+                logger.warning("the state %s of %s is lost: %s", state, task_id, error)
+                return value
+
         try:
             return store(result, traceback=traceback, request=request)
         except LimitError as error:
@@ -160,86 +144,68 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     # Chords.
 
-    def _chords(self, node: Any, kind: type) -> Any:
-        return node.kv.bucket("celery.chords", kind, ttl=max(RETENTION, self.expires or 0))
-
-    def _change_chord(self, group: str, change: Callable[[_Chord], _Chord]) -> _Chord:
-        chord: _Chord = with_node(
-            lambda node: self._chords(node, _Chord).update(group, change, initial=_Chord())
-        )
-        return chord
+    def _chord(self, group: str) -> Chord:
+        asked = getattr(self, "chord_expires", None)  # Celery 5.5 lacks it.
+        return Chord(group, max(self.expires or 0, asked or 0))
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
-        """Store a header that has groups within it, because its body gets lists within a list."""
-        _, results = header_result_args
+        """Store the shape of a nested header, because its body gets lists within a list."""
+        group, results = header_result_args
         is_generated = type(results) not in (list, tuple)  # Looking at it would run the generator.
         if not is_generated and any(isinstance(each, ResultSet) for each in results):
-            self.app.GroupResult(*header_result_args).save(backend=self)
+            self._chord(group).set_shape(shape_of(results))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._change_chord(group_id, lambda chord: _Chord(chord_size, chord.added))
+        # The same group may be sent again, and then needs a new starter.
+        self._chord(group_id).change(lambda head: replace(head, size=chord_size, starter=NOBODY))
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._change_chord(chord_id, lambda chord: _Chord(chord.size, chord.added | {result.id}))
+        self._chord(chord_id).change(lambda head: replace(head, added=head.added | {result.id}))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         """Record a part's outcome, and start the body if that was the last one."""
         group = request.group
         if not (group and request.id):
             return
+        if state == states.SUCCESS and _ignores_results(request.chord):
+            result = None  # It would only take room.
         outcome = ensure_bytes(self.encode([state, self.encode_result(result, state)]))
         if state in states.EXCEPTION_STATES and len(outcome) > limits.TASK_VALUE_MAX // 2:
             # Unlike a result that is too large, a failure has no other way to reach its chord.
             excerpt = LimitError(f"the error is too large: {safe_excerpt(result, 1000)}")
             outcome = ensure_bytes(self.encode([state, self.encode_result(excerpt, state)]))
-        position = inf if request.group_index is None else request.group_index
-        part = _Part(str(request.id), position, outcome)
-        counter = f"{group}/slots"
-        sequence = with_node(lambda node: self._chords(node, int).incr(counter))
-        with_node(lambda node: self._chords(node, _Part).put(f"{group}/{sequence}", part))
+        part = Part(inf if request.group_index is None else request.group_index, outcome)
 
-        chord = with_node(lambda node: self._chords(node, _Chord).get(group))
-        if chord is None or chord.size is None:
-            return  # Either the last part hasn't been sent yet, or the chord is over.
-        size = chord.size + len(chord.added)
-        issued = with_node(lambda node: self._chords(node, int).get(counter)) or 0
-        if issued < size:
+        chord, attempt = self._chord(group), running_attempt.get()
+        us = starter_tag(group, uuid4().hex if attempt is None else attempt.task.id)
+        try:
+            # A task that is lost after it has succeeded is reported as a failure, but its work is
+            # done. So only a success replaces an earlier outcome.
+            chord.add_part(str(request.id), part, replaces=state == states.SUCCESS)
+        except LimitError as error:
+            if error.reason != "quota":
+                raise
+            if chord.abandon(us):
+                self._fail_chord(request, error)
             return
-        keys = [f"{group}/{number}" for number in range(1, issued + 1)]
-        filled = with_node(lambda node: self._chords(node, _Part).get_many(keys))
-        parts = {filled[key].id: filled[key] for key in keys if key in filled}
-        if len(parts) < size:
-            return
+        parts = chord.claim(us)
+        if parts is not None and self._start_body(request, parts, chord.shape(), us):
+            chord.end()
 
-        # Several parts may get this far. If the chord is over by now, it has no size.
-        attempt = running_attempt.get()
-        us = uuid4().hex if attempt is None else attempt.task.id
-        chord = self._change_chord(group, lambda it: _Chord(it.size, it.added, it.starter or us))
-        if chord.size is None:
-            with_node(lambda node: self._chords(node, _Chord).delete(group))
-        elif chord.starter == us:
-            in_order = sorted(parts.values(), key=lambda each: each.position)
-            if not self._start_body(request, in_order, us):
-                return
-            with_node(lambda node: self._chords(node, _Chord).delete(group))
-            with_node(lambda node: self._chords(node, _Part).delete_many([counter, *keys]))
-
-    def _start_body(self, request: Any, parts: list[_Part], starter: str) -> bool:
+    def _start_body(
+        self, request: Any, parts: dict[str, Part], shape: list[Any] | None, tag: str
+    ) -> bool:
         """Send the body with the parts' results, or fail it and call its error callbacks.
 
         Returns:
             False if the body can't be sent yet, so that the parts are still needed.
         """
-        body = self.app.signature(request.chord)
         try:
-            results = [self._result_of(part) for part in parts]
-            if (header := self.restore_group(request.group, cache=False)) is not None:
-                with allow_join_result():
-                    results = header.join_native(timeout=self.app.conf.result_chord_join_timeout)
+            results = {id: self._result_of(id, part) for id, part in parts.items()}
+            arranged = self._arrange(results, list(results) if shape is None else shape)
             # If we die now, our next attempt sends the body again. The transport takes a message
             # with the same ID and tag for the same message.
-            tag = sha256(f"{request.group}/{starter}".encode()).hexdigest()[:32]
-            body.apply_async((results,), delivery_tag=tag)
+            self.app.signature(request.chord).apply_async((arranged,), delivery_tag=tag)
         except Exception as error:
             # Raising would make Celery report this part as failed, and so fail the chord. Instead,
             # `run_message` keeps the part's task as a failure, whose retry gets here again.
@@ -249,17 +215,43 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 failures.has_any = True
                 failures.chord_problem = str(error)
                 return False
-            logger.error("the chord %s has failed: %s", request.group, error)
-            failure = error
-            if not isinstance(error, ChordError):
-                failure = ChordError(f"Callback error: {error!r}")
-                failure.__cause__ = error
-            self.chord_error_from_stack(body, failure)
+            self._fail_chord(request, error)
         return True
 
-    def _result_of(self, part: _Part) -> Any:
+    def _fail_chord(self, request: Any, error: Exception) -> None:
+        """Call this while handling `error`, because Celery takes the traceback from the stack."""
+        logger.error("the chord %s has failed: %s", request.group, error)
+        failure = error
+        if not isinstance(error, ChordError):
+            failure = ChordError(f"Callback error: {error!r}")
+            failure.__cause__ = error
+        self.chord_error_from_stack(self.app.signature(request.chord), failure)
+
+    def _result_of(self, id: str, part: Part) -> Any:
         state, result = self.decode(part.outcome)
         if state not in states.PROPAGATE_STATES:
             return result
         error = self.exception_to_python(result)
-        raise ChordError(f"Dependency {part.id} raised {error!r}") from error
+        raise ChordError(f"Dependency {id} raised {error!r}") from error
+
+    def _arrange(self, results: dict[str, Any], shape: Any) -> Any:
+        """Replace each ID in a shape with its result."""
+        if isinstance(shape, list):
+            return [self._arrange(results, each) for each in shape]
+        if shape in results:
+            return results[shape]
+        # The header names a task that isn't one of its parts, so we wait for it as Celery would.
+        with allow_join_result():
+            result = self.app.AsyncResult(shape, backend=self)
+            return result.get(timeout=self.app.conf.result_chord_join_timeout)
+
+
+def _ignores_results(body: Any) -> bool:
+    """Return whether a signature, given as a dictionary, surely drops further arguments."""
+    kind = body.get("subtask_type")
+    if kind is None:
+        return bool(body.get("immutable"))
+    tasks = body["kwargs"].get("tasks")
+    if kind not in ("chain", "group") or type(tasks) not in (list, tuple):
+        return False
+    return all(map(_ignores_results, tasks[:1] if kind == "chain" else tasks))

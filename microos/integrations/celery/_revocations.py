@@ -1,29 +1,125 @@
-"""Which tasks are revoked."""
+"""Which tasks are revoked. That is stored in the Raft log, like the tasks themselves.
+
+Every task has to ask, and a read of the log takes a request to a voter, whereas one machine reads
+an in-memory key in place. So a busy process keeps a copy of the revoked IDs, and each task only
+reads one in-memory key, the *token*, which says whether that copy is still complete:
+
+    revoke    store the revocation ─▶ delete the token ─▶ return
+    copy      read the token, or store a random one ─▶ list the revocations
+    task      the copy's token is still there, and the copy lacks its ID ─▶ it isn't revoked
+              otherwise ─▶ read the log
+
+A copy that lacks a revocation has a token from before it, which is gone once `revoke` has returned.
+Losing the token, to eviction or a crash, only makes tasks read the log.
+"""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
+from uuid import uuid4
 
 from celery import states
 
 from microos._base import limits
+from microos._base.types import unpack_position
 from microos._endpoints.remote import remote
 from microos.errors import LimitError, RejectedError
 from microos.integrations.celery._cluster import RETENTION, bridged_apps, with_node
 from microos.integrations.celery._routing import SERVICE
+from microos.task._current import running_attempt
 
 WAITING_STATES = (states.PENDING, states.RETRY)
 
+BUCKET = "microos.celery.revoked"
+
+TOKEN = "token"
+
+TOKEN_TTL = 300.0
+"""Seconds after which a revocation takes effect even if its sender died before it could return."""
+
+COPY_AFTER = 16
+"""How many reads of the log pass before a process considers making a new copy."""
+
+IDS_PER_READ = 50
+"""How many IDs can be copied for the cost of one read, which a copy has to save us first."""
+
 
 def _revocations(node: Any) -> Any:
-    return node.kv.bucket("celery.revoked", bool, ttl=RETENTION)
+    return node.kv._internal_durable(BUCKET, bool, RETENTION, "celery.revoked")
+
+
+def _tokens(node: Any) -> Any:
+    return node.kv._internal_cache("microos.celery.token", str, TOKEN_TTL)
+
+
+class _Copy(NamedTuple):
+    token: str = ""
+    epoch: int = -1
+    """The cluster's epoch, because a restore replaces the log without touching the token."""
+    ids: frozenset[str] = frozenset()
+
+
+class _Lookup:
+    """Threads: any. A copy is replaced in one step, and it does no harm to miscount the reads."""
+
+    def __init__(self) -> None:
+        self._copy = _Copy()
+        self._reads = 0
+        """How often the log has been read for lack of a complete copy."""
+
+    def find(self, node: Any, id: str, epoch: int) -> bool | None:
+        copy = self._copy
+        if copy.epoch != epoch or copy.token != _tokens(node).get(TOKEN):
+            self._reads += 1
+            if self._reads % COPY_AFTER == 0:
+                self._consider_copying(node, epoch)
+        elif id not in copy.ids:
+            return None
+        terminate: bool | None = _revocations(node).get(id)
+        return terminate
+
+    def _consider_copying(self, node: Any, epoch: int) -> None:
+        if _revocations(node).count() > self._reads * IDS_PER_READ:
+            return
+        token = _tokens(node).get(TOKEN)
+        if token is None:
+            token = uuid4().hex
+            try:
+                _tokens(node).put(TOKEN, token)
+            except LimitError:
+                return  # The store is full, which must not stop tasks.
+        self._copy = _Copy(token, epoch, frozenset(_revocations(node).list_keys()))
+        self._reads = 0
+
+
+_lookup = _Lookup()
 
 
 def revocation_of(id: str) -> bool | None:
-    """Return whether a revoked task was to be terminated, or None if it hasn't been revoked."""
-    terminate: bool | None = with_node(lambda node: _revocations(node).get(id))
-    return terminate
+    """In a task, return whether an ID was revoked with `terminate`, or None if it wasn't at all."""
+    attempt = running_attempt.get()
+    assert attempt is not None
+    # Unlike our node's own view of the cluster, the attempt can't be from before a restore.
+    epoch, _ = unpack_position(attempt.assignment.fence)
+    return with_node(lambda node: _lookup.find(node, id, epoch))
+
+
+def remember(revocations: dict[str, bool]) -> None:
+    """Store for each ID whether it is to be terminated. Every later `revocation_of` finds them."""
+    try:
+        with_node(lambda node: _revocations(node).put_many(revocations))
+    except LimitError as error:
+        if error.reason != "quota":
+            raise
+        raise LimitError(
+            f"the tasks may not be revoked: {error}; each revocation is kept for "
+            f"{RETENTION / 86400:g} days, so use `microos task cancel` until some have expired",
+            reason="quota",
+        ) from error
+    finally:  # Even a write that has failed may have stored some of them.
+        # A full store has no room to delete a key that doesn't exist.
+        with_node(lambda node: _tokens(node).exists(TOKEN) and _tokens(node).delete(TOKEN))
 
 
 def revoke(ids: list[str], *, terminate: bool) -> None:
@@ -32,7 +128,7 @@ def revoke(ids: list[str], *, terminate: bool) -> None:
     We don't simply cancel a message, because Celery has more to do for it: it sends `task_revoked`,
     and fails the task's chord. So each message still goes to a child, which sees the revocation.
     """
-    with_node(lambda node: _revocations(node).put_many(dict.fromkeys(ids, terminate)))
+    remember(dict.fromkeys(ids, terminate))
     for id in ids:
         # The message may wait for a long time, and a task that hasn't been sent may never be.
         for app in bridged_apps():

@@ -338,7 +338,7 @@ class InternalDurableBucket(DurableBucket[T]):
     with the platform's other commands, a write doesn't require the voters to have data directories.
 
     Args:
-        resource: The bucket name by which the access policy guards this one, or empty if it doesn't.
+        resource: The name by which the access policy guards the bucket, or empty if it doesn't.
     """
 
     def __init__(
