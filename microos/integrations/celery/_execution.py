@@ -44,6 +44,7 @@ from kombu.utils.imports import symbol_by_name
 from microos._base.python.internals import read_internal
 from microos._endpoints.remote import remote
 from microos.errors import RejectedError
+from microos.integrations.celery._carry_over import carry_over
 from microos.integrations.celery._child import (
     exiting_like_a_child,
     is_child,
@@ -166,6 +167,7 @@ class _Delivery:
         assignment = self._attempt.assignment
         crashes = assignment.setbacks - assignment.failures
 
+        carry_over()
         terminate = revocation_of(request.id)
         if terminate and assignment.attempt > 1:  # `revoke` has stopped the previous attempt.
             request.on_accepted(os.getpid(), 0.0)
