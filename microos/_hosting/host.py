@@ -92,6 +92,8 @@ class NodePlan:
     """The role that `microos members` shows (`HealthAdvert.process`)."""
     web_server: AppServer | None = None
     """The server whose restart this node's tasks would delay."""
+    is_dedicated_worker: bool = False
+    """See `LeaseTracker.is_dedicated_worker`."""
     is_stray: Callable[[], bool] = lambda: False
     """See `Destination.is_stray`."""
     is_application: Callable[[], bool] = lambda: True
@@ -354,6 +356,7 @@ def _keep_in_use_if_code_runs(kernel: Kernel, plan: NodePlan) -> None:
 def _attach_to_process(node: Node, plan: NodePlan) -> None:
     """Set up what only a real process has, as opposed to a simulated one."""
     features_of(node).kernel.members.health.set_process(plan.process)
+    features_of(node).kernel.shutdown.leases.is_dedicated_worker = plan.is_dedicated_worker
     features_of(node).task_store.is_stray = plan.is_stray
     features_of(node).outbox_owners.application.is_application = plan.is_application
     is_first_node_of_process = not current.nodes

@@ -136,6 +136,7 @@ def opener(
     client: bool,
     *,
     may_share: bool = True,
+    is_dedicated_worker: bool = False,
     member_dir: Path | None = None,
     agent_dir: Path | None = None,
 ) -> OpenNode:
@@ -143,6 +144,7 @@ def opener(
 
     Args:
         may_share: Whether the application's other processes may share the node's directory.
+        is_dedicated_worker: Whether the process is one, even if it hasn't declared itself a server.
         member_dir: The data directory of the application, if this is one of its task processes.
         agent_dir: See `NodePlan.agent_dir`.
     """
@@ -171,6 +173,7 @@ def opener(
         role="" if services or is_daemon else web_application_name(),
         process="daemon" if is_daemon else _process_role(services, server),
         web_server=current_web_server() if services else None,
+        is_dedicated_worker=is_dedicated_worker or (server is not None and not server.is_web),
         is_stray=destination.is_stray,
         is_application=application_check(chosen, is_script=not services and not is_daemon),
         wants_runner=is_disposable and has_process_tasks(services, chosen.task),

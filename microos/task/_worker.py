@@ -337,9 +337,13 @@ class TaskWorker:
             permit = self._permits.request(assignment)
         else:
             attempt = LocalAttempt(AttemptHost.of(self._store), function, assignment, listener)
-        if not function.endpoint.options.at_most_once:
+        if not (function.endpoint.options.at_most_once or self._must_finish(assignment)):
             self._repeatable.add(attempt)
         self._track(state, assignment, attempt, jobs, permit)
+
+    def _must_finish(self, assignment: Assignment) -> bool:
+        function = self._functions.get(assignment.name)
+        return function is not None and function.endpoint.options.must_finish
 
     def _track(
         self,
@@ -350,7 +354,8 @@ class TaskWorker:
         permit: PermitRequest | None = None,
     ) -> None:
         state.attempts[assignment.fence] = attempt
-        self._leases.hold(attempt, f"task {assignment.name}", state.session)
+        title = f"task {assignment.name}"
+        self._leases.hold(attempt, title, state.session, must_finish=self._must_finish(assignment))
         self._uncommitted_count += 1
         jobs.start(self._run_attempt, state, assignment, attempt, permit)
 
@@ -428,8 +433,9 @@ class TaskWorker:
         if outcome.kind not in ("failed", "crashed"):
             return outcome
         delay = end.retry_delay
-        if delay is None and self._leases.stopping.is_reached:
+        if delay is None and self._leases.stopping.is_reached and not self._must_finish(assignment):
             # The shutdown itself may be the cause, so the task's own budgets aren't charged.
+            # It leaves alone a task that must finish, whose time limit is no interruption.
             return msgspec.structs.replace(outcome, kind="interrupted", data=b"")
         # A compensation that gives up leaves work half done, so `retry_on` doesn't apply to it.
         if not end.may_retry and not assignment.is_compensation:

@@ -196,6 +196,10 @@ def call_when_worker_exits(function: Callable[[], object]) -> None:
         try:
             configured_hook(arbiter, exiting)
         finally:
+            # The node may now wait for tasks. A sync worker would hold the port meanwhile, so that
+            # visitors would hang, and the next server couldn't start.
+            for listener in worker.sockets:
+                listener.close()
             function()
 
     worker.cfg.set("worker_exit", worker_exit)

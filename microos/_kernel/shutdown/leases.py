@@ -9,12 +9,16 @@
 Locks, leaderships and partitions are each released by their owner as soon as the protected code
 finishes, and the underlying sessions are renewed until then. This module doesn't release anything
 itself; it determines how long the node waits.
+
+A task that *must finish*, as Celery's do, fails if it is interrupted. A web server's stop therefore
+doesn't hurry it, and a dedicated worker's grace period lasts until it has ended.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 
 import trio
 
@@ -28,6 +32,11 @@ from microos.settings import Settings
 
 WEB_TASK_GRACE = 2.5
 """Seconds for the tasks of a web server that stops, whose site is down until they have ended."""
+
+WAIT_REPORT_INTERVAL = 60.0
+"""Seconds between the reports of the tasks that a dedicated worker is still waiting for."""
+
+FIRST_WAIT_REPORT_DELAY = 0.5
 
 
 class ShutdownPhase:
@@ -74,19 +83,38 @@ class LeaseTracker:
         """Reached when the grace period expires while application code is still running."""
         self.has_code_ended = False
         """Whether all code running under a lease finished before the node shut down."""
+        self.is_dedicated_worker = False
+        """Whether the node belongs to a dedicated worker, whose stop keeps no visitor waiting."""
         self._held: dict[object, tuple[str, NodeSession]] = {}
+        self._must_finish: OrderedSet[object] = OrderedSet()
+        """The owners in `_held` whose tasks must finish."""
         self._abandoned: set[object] = set()
         """The owners in `_held` that the shutdown doesn't wait for."""
         self._unsettled: OrderedSet[object] = OrderedSet()
         self._changed = trio.lowlevel.ParkingLot()
 
-    def hold(self, owner: object, title: str, session: NodeSession) -> None:
+    @property
+    def has_tasks_to_finish(self) -> bool:
+        return bool(self._must_finish)
+
+    @property
+    def waits_without_limit(self) -> bool:
+        """Whether a shutdown would wait for the tasks that are running, however long they take."""
+        has_limit = self._settings.shutdown.grace_period is not None
+        return self.is_dedicated_worker and self.has_tasks_to_finish and not has_limit
+
+    def hold(
+        self, owner: object, title: str, session: NodeSession, *, must_finish: bool = False
+    ) -> None:
         """Record that code is running under a lease. `title` names the lease in log output."""
         self._held[owner] = title, session
+        if must_finish:
+            self._must_finish.add(owner)
 
     def drop(self, owner: object) -> None:
         """Record that the code has finished, or that its lease is lost."""
         del self._held[owner]
+        self._must_finish.discard(owner)
         self._changed.unpark_all()
 
     def hurry_tasks(self, stopped_at: float) -> None:
@@ -124,17 +152,42 @@ class LeaseTracker:
         """
         self.stopping.reach()
         has_ended = False
+        release_by = -inf
         try:
             await drain_calls(deadline)
+            # If the deadline has passed, `drain_calls` may have had to cancel handlers.
+            have_calls_ended = self._clock.now() < deadline
+            if self.waits_without_limit:
+                await self._wait_finished()
+                release_by = inf  # The outcomes of those tasks are worth waiting for too.
             with self._clock.timeout_at(deadline):
                 await self._wait_ended()
-                # If the deadline has passed, `drain_calls` may have had to cancel handlers.
-                has_ended = self._clock.now() < deadline and not self._held
+                has_ended = have_calls_ended and not self._held
         finally:
             self._expire()
             if not has_ended:
                 self.overdue.reach()
-        await self._wait_released(deadline if has_ended else self._clock.now())
+        await self._wait_released(max(release_by, deadline if has_ended else self._clock.now()))
+
+    async def _wait_finished(self) -> None:
+        """Wait for the tasks that must finish, and keep saying which they are."""
+        interval = FIRST_WAIT_REPORT_DELAY
+        while True:
+            with self._clock.timeout(interval):
+                while self._must_finish:
+                    await self._changed.park()
+                return
+            interval = WAIT_REPORT_INTERVAL
+            log_event(
+                self._observe,
+                "warning",
+                "node.awaiting_tasks",
+                tasks=tuple(self._held[owner][0] for owner in self._must_finish),
+                advice=(
+                    "the worker stops once they have finished; to interrupt them, send it SIGTERM "
+                    "or press Ctrl-C again"
+                ),
+            )
 
     async def _wait_released(self, grace_ends_at: float) -> None:
         now = self._clock.now()

@@ -72,6 +72,7 @@ class ShutdownSequence:
         self._on_drained: list[Callable[[float], Awaitable[None]]] = []
         self._on_leave: list[Callable[[], Awaitable[None]]] = []
         self._on_stopped: list[Callable[[], Awaitable[None]]] = []
+        self._on_kill_expected: list[Callable[[bool], None]] = []
         self._savers: dict[str, Callable[[], Awaitable[bool]]] = {}
         self._backlogs: dict[str, Callable[[], HandoverBacklog | None]] = {}
 
@@ -83,6 +84,7 @@ class ShutdownSequence:
         self._lock = trio.Lock()
         """Held by the task that runs the sequence."""
         self._has_left = False
+        self._expects_kill = False
         self._drain_scope = trio.CancelScope()
         """Surrounds the waits that `abort` cuts short."""
         self._aborted_at: float | None = None
@@ -145,6 +147,21 @@ class ShutdownSequence:
             save: Returns whether the data is safe now.
         """
         self._savers[name] = save
+
+    def on_kill_expected(self, callback: Callable[[bool], None]) -> None:
+        """Call `callback` with the new value whenever `expect_kill` changes it."""
+        self._on_kill_expected.append(callback)
+
+    def expect_kill(self, is_expected: bool) -> None:
+        """Have the features make their data safe now, and keep it so, while they go on serving it.
+
+        A stop that waits for long tasks may outlast the patience of systemd or Kubernetes, which
+        then kill every process. The tasks use the data until then, so it can't simply be saved.
+        """
+        if is_expected != self._expects_kill:
+            self._expects_kill = is_expected
+            for callback in self._on_kill_expected:
+                callback(is_expected)
 
     async def stop(self) -> None:
         """Hand over the node's data and leadership, then announce its departure.
@@ -276,6 +293,8 @@ class ShutdownSequence:
         # Announce the shutdown, so that calls and ring slots start moving to other nodes.
         self._members.health.enter("draining")
         self._members.adverts.end(is_last_run=self._is_permanent())
+        if self.leases.has_tasks_to_finish:
+            self.expect_kill(True)
 
         # Wait for application code, and then for the data, to which that code may have added.
         # Finally, save whatever no other node has taken.
