@@ -45,6 +45,8 @@ class MirrorHeader(msgspec.Struct, frozen=True, array_like=True):
     wall: float
     is_sealed: bool
     """Whether the owner has frozen its replicas, and so acknowledged nothing after this."""
+    is_synced: bool = False
+    """Whether the owner syncs each change before it acknowledges it. Absent before format 7."""
 
 
 decode_header: Decoder[MirrorHeader] = Decoder(MirrorHeader)

@@ -143,6 +143,10 @@ class RingMembership:
             is_last_run=is_last_run or departure == "leave",
         )
 
+    def resume(self) -> None:
+        """Take back `end` for a node that owned slots, and isn't going to stop after all."""
+        self._announce(participate=True, stage="", is_last_run=False)
+
     def set_stage(self, stage: ShutdownStage) -> None:
         """Announce how far this node's shutdown has come."""
         self._announce(stage=stage)

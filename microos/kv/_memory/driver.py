@@ -43,6 +43,7 @@ from microos.kv._memory.coordinator import (
 )
 from microos.kv._memory.handover import (
     draining_owners,
+    hand_over_early,
     handover_backlog,
     missing_replicas,
     wait_for_last_epoch,
@@ -217,6 +218,7 @@ class StoreDriver(StoreCoordinator):
             kernel.readiness.add_condition(lambda: missing_replicas(kernel, self.core))
             kernel.shutdown.add_handover("kv", self._handover_backlog)
             kernel.shutdown.on_stop(partial(wait_for_last_epoch, kernel))
+            kernel.shutdown.on_kill_expected(partial(hand_over_early, kernel))
         kernel.state_machines.on_timeline_replaced(self._reset)
         kernel.telemetry.add_queues(self._queues)
         kernel.telemetry.add_queues(self.updates.queues)

@@ -134,6 +134,16 @@ def recipients_of(kernel: Kernel) -> list[RingMemberView]:
     return recipients
 
 
+def hand_over_early(kernel: Kernel, is_kill_expected: bool) -> None:
+    """Withdraw from the ring as a stopping node does, but ahead of the stop, or else rejoin it."""
+    if kernel.members.is_shutting_down:
+        return
+    if not is_kill_expected:
+        kernel.members.adverts.resume()
+    elif any(view.node_id != kernel.node_id for view in recipients_of(kernel)):
+        kernel.members.adverts.end()
+
+
 def _still_working(kernel: Kernel) -> list[NodeId]:
     """Return the other stopping members whose application code hasn't finished yet."""
     working = []

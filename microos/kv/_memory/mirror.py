@@ -11,6 +11,8 @@ Invariants:
   this node acts on a ring with another owner, which can't take a slot without its help. A new
   process likewise removes its predecessor's tables before it serves anything.
 - **Withdraw before acknowledging a write that the table has refused.**
+- **Sync before anyone can know, while the header says so.** A table isn't normally synced, and so
+  isn't trusted after a reboot. One whose process expects to be killed is (`keep_synced`).
 
 A new table starts as a *draft*, which gets the store's contents in batches, and every change too.
 Its header comes last. If it replaces a bloated table, that one stays in use until then.
@@ -85,6 +87,9 @@ class KeyMirror:
         """The store that should be mirrored. After a failure, it has no table for a while."""
         self._table: TableWriter | None = None
         self._draft: TableWriter | None = None
+        self._wants_sync = False
+        self._synced: TableWriter | None = None
+        """The table, if its header has `is_synced`."""
         self._batches: Iterator[dict[bytes, bytes]] = iter(())
         """What the draft still lacks."""
         self._withdrawn: list[TableWriter] = []
@@ -102,6 +107,7 @@ class KeyMirror:
         self._is_closed = False
         self._has_work = ResettableEvent()
         kernel.tasks.on_start(self._run)
+        kernel.shutdown.on_kill_expected(self.keep_synced)
 
     @property
     def is_complete(self) -> bool:
@@ -157,6 +163,8 @@ class KeyMirror:
             for table in (self._table, self._draft):
                 if table is not None:
                     table.write(changes)
+            if self._synced is not None:
+                self._synced.sync()
         except OSError as error:
             self._fail(error)
             return
@@ -183,6 +191,30 @@ class KeyMirror:
         while self._draft is not None:
             self._copy_batch()
             await trio.lowlevel.checkpoint()
+
+    def keep_synced(self, is_wanted: bool) -> None:
+        """Start or stop syncing every change, which blocks the node for as long as that takes."""
+        self._wants_sync = is_wanted
+        self._has_work.set()
+
+    async def _update_syncing(self) -> None:
+        table = self._table
+        if table is None or self._is_closed or self._wants_sync == (table is self._synced):
+            return
+        try:
+            if self._wants_sync:  # The bulk of a large table would block the node for too long.
+                await self._kernel.runtime.work(table.sync)
+                await self._kernel.runtime.disk.sync()
+            if table is self._table and not self._is_closed:
+                self._mark_synced(table, is_synced=self._wants_sync)
+        except OSError as error:
+            if table is self._table and not self._is_closed:
+                self._fail(error)
+
+    def _mark_synced(self, table: TableWriter, *, is_synced: bool) -> None:
+        self._synced = table if is_synced else None
+        table.write({HEADER: self._header(is_synced=is_synced)})
+        table.sync()
 
     async def seal(self, replica: Replica) -> bool:
         """Make a stopping node's table durable, and return whether there is a table at all."""
@@ -269,14 +301,13 @@ class KeyMirror:
             self._retries = 0
             log_event(self._kernel.telemetry.emit, "info", "kv.mirror_resumed")
 
-    def _header(self) -> bytes:
+    def _header(self, *, is_synced: bool = False) -> bytes:
         assert self._replica is not None
         # In this order, a delay between the two makes readers doubt a TTL early rather than late.
         timer = self._clock.timer()
         now = self._clock.now()
-        return encode(
-            MirrorHeader(timer, now, self._clock.wall(), is_sealed=self._replica.is_frozen)
-        )
+        is_sealed = self._replica.is_frozen
+        return encode(MirrorHeader(timer, now, self._clock.wall(), is_sealed, is_synced))
 
     # Withdrawing.
 
@@ -322,6 +353,9 @@ class KeyMirror:
     def _remove(self, table: TableWriter | None) -> None:
         if table is None:
             return
+        if table is self._synced:  # A power cut may undo the removal, and bring back stale keys.
+            with suppress(OSError):
+                self._mark_synced(table, is_synced=False)
         try:
             self._tables.remove(table.name)
         except OSError as error:
@@ -360,6 +394,7 @@ class KeyMirror:
         if is_retry_due and self._free_space() >= self._space_for_retry():
             self._begin_draft()
         await self.finish_draft()
+        await self._update_syncing()
         self._report_failure()
         while self._withdrawn:
             await self._kernel.runtime.work(self._withdrawn[0].close)

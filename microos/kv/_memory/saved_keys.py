@@ -3,7 +3,7 @@
     stop    nobody can take the keys ─▶ freeze the replicas ─▶ seal the mirror (`mirror.py`)
     start   load the mirror ─▶ copy it ─▶ commit `RestoreRing` ─▶ remove the old one, and serve
 
-A mirror is trusted if it was sealed, or if the operating system can't have lost a write to it.
+A mirror is trusted if it was sealed or synced, or if the operating system can't have lost a write.
 The ring names its owner by boot ID, and so does a mirror. One from any earlier run is therefore
 never used, and whenever a process is killed, the mirror that the ring names is complete.
 
@@ -25,6 +25,7 @@ from contextlib import suppress
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from microos._base.process import platform
 from microos._base.telemetry.log_record import log_event
@@ -249,6 +250,8 @@ class SavedKeys:
         if HEADER not in contents:
             raise UnusableMirrorError("the file is incomplete")
         header = decode_header(contents[HEADER])
+        if header.is_synced and not is_latest:  # Its process has written nothing since.
+            header = replace(header, is_sealed=True)
         if not (header.is_sealed or is_latest):
             raise UnusableMirrorError(
                 "the file wasn't closed, and may have missed writes, because it is a copy, or "
