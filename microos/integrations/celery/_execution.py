@@ -3,13 +3,19 @@
 Celery's worker watches its children. When one dies, or exceeds its time limit, the worker stores
 the failure, and calls the task's error callbacks. Our worker has no Celery code, but it can retry.
 So we let it, and the next attempt, which is told how the earlier ones ended, reports the failure
-instead of running the task. That costs a healthy task nothing.
+instead of running the task.
 
-| The previous attempt | This one |
+Celery acknowledges a message as its task starts, which tells a lost task from one that was only
+waiting on the lost worker. We store a checkpoint at that moment, and the state machine adds how the
+attempt has ended. Nothing cheaper is exact, because a machine may fail between any two quick tasks.
+
+| The checkpoint | This attempt |
 |---|---|
-| Exceeded its time limit | Reports `TimeLimitExceeded` |
-| Lost its child | Reports `WorkerLostError`, unless the task asks to be run again |
-| Was interrupted by a shutdown, or lost its worker | Runs the task again |
+| None | Runs the task: it has never started, or has been retried by hand or restored since |
+| Started, and exceeded its time limit | Reports `TimeLimitExceeded`, and runs it if Celery requeues |
+| Started, and lost its child | Reports `WorkerLostError`, and runs it if Celery requeues |
+| Started, and interrupted or lost its worker | Runs it with `acks_late`, or else reports the loss |
+| Reporting one of these | The same, but without calling the task's callbacks a second time |
 """
 
 from __future__ import annotations
@@ -52,25 +58,31 @@ from microos.integrations.celery._child import (
     soft_limit,
 )
 from microos.integrations.celery._cluster import FailedSends, failed_sends, with_node
-from microos.integrations.celery._revocations import revocation_of
-from microos.integrations.celery._routing import require_own_task
+from microos.integrations.celery._revocations import forget_revocation, revocation_of, revoked_at
+from microos.integrations.celery._routing import id_with_suffix, require_own_task
 from microos.integrations.celery._stored import remove_arguments
 from microos.task._current import RunningAttempt, running_attempt
 from microos.task._function import TaskOptions
 from microos.task._submission import GeneratedId
 
 RUNS_MAX = 5
-"""How many times a task may lose its child, or be interrupted, before we give up on it.
+"""How many times a task may time out, lose its child, or be interrupted, before we give up on it.
 
 Celery has no limit, so a task that always runs out of memory keeps a worker busy forever.
 """
 
+STARTED = "started"
+"""The checkpoint's stage while a task runs. During a report, it is the outcome being reported."""
+
+TIMED_OUT, CRASHED, INTERRUPTED = "failed", "crashed", "interrupted"
+"""The outcomes after which there is another attempt. `TASK_OPTIONS` retries no other failure."""
+
 TASK_OPTIONS = TaskOptions(
     retry_on=TimeoutError,  # The task's own exceptions are wrapped, so this is only the time limit.
-    attempts=2,
     timeout=inf,  # Each message can have a time limit of its own, so its attempt sets it.
     backoff=0,
     # The attempts beyond `RUNS_MAX` are for the report, which can be interrupted too.
+    attempts=RUNS_MAX + 3,
     max_crashes=RUNS_MAX + 3,
     max_interruptions=RUNS_MAX + 3,
 )
@@ -118,6 +130,7 @@ def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
     finally:
         failed_sends.reset(token)
         worker_state.task_ready(delivery.request)
+        worker_state.revoked.discard(delivery.request.id)  # Or this child would discard its retry.
 
 
 class _Delivery:
@@ -138,6 +151,10 @@ class _Delivery:
         self._envelope = envelope
         self._body = body
 
+        assignment = attempt.assignment
+        if assignment.retried_at is not None:  # Whoever retries a task wants it to run, even late.
+            envelope["headers"]["expires"] = None
+        is_redelivered = assignment.checkpoint is not None or assignment.interruptions > 0
         properties = envelope["properties"]
         message = Message(
             body,
@@ -145,7 +162,7 @@ class _Delivery:
             content_encoding=envelope["content-encoding"],
             headers=envelope["headers"],
             properties=properties,
-            delivery_info={"redelivered": attempt.task.attempt > 1} | properties["delivery_info"],
+            delivery_info={"redelivered": is_redelivered} | properties["delivery_info"],
             accept=prepare_accept_content(app.conf.accept_content),
         )
         self.request = symbol_by_name(task.Request)(
@@ -165,10 +182,12 @@ class _Delivery:
         """Run the task, unless it is revoked or the previous attempt has ended it."""
         request = self.request
         assignment = self._attempt.assignment
-        crashes = assignment.setbacks - assignment.failures
 
         carry_over()
         terminate = revocation_of(request.id)
+        if terminate is not None and self._is_retry_of_revoked(terminate):
+            forget_revocation(request.id)  # It would also discard the task's own retries.
+            terminate = None
         if terminate and assignment.attempt > 1:  # `revoke` has stopped the previous attempt.
             request.on_accepted(os.getpid(), 0.0)
             request.terminate(self)
@@ -176,23 +195,14 @@ class _Delivery:
         if terminate is not None:
             worker_state.revoked.add(request.id)
 
-        if assignment.failures:  # `TASK_OPTIONS` retries no other failure.
-            self._report_time_limit()
-        if max(crashes, assignment.interruptions) >= RUNS_MAX:
-            problem = f"the task was stopped {RUNS_MAX} times; the last time, {self._last_error()}"
-            loss: Exception = MaxRetriesExceededError(problem)
-            self._report_loss(loss)
+        if (loss := self._settle_earlier_attempts()) is not None:
             return self._state_after(loss)
-        if crashes:
-            loss = WorkerLostError(self._last_error())
-            self._report_loss(loss)
-            if not self._wants_requeue:
-                return self._state_after(loss)
 
         if request.revoked():
             _fail(self._task, TaskRevokedError("expired" if terminate is None else "revoked"))
         signals.task_received.send(sender=None, request=request)
-        # If `_report_loss` has let the task run again, Celery has rejected this very request.
+        self._attempt.checkpoint(STARTED)
+        # If a report has let the task run again, Celery has rejected this very request.
         self._wants_requeue = False
         request.acknowledged = False
         request.execute_using_pool(self)
@@ -214,25 +224,100 @@ class _Delivery:
         self._envelope["properties"]["delivery_info"]["redelivered"] = True
         arguments = json.dumps(self._envelope), self._body
         function = remote(assignment.name, returns=Any)
-        id = GeneratedId(f"{self.request.id}:{uuid4().hex[:12]}")
+        id = GeneratedId(id_with_suffix(self.request.id, uuid4().hex))
         options = {"id": id, "priority": assignment.priority}
         with_node(lambda node: node.tasks.with_options(**options).enqueue(function, *arguments))
 
+    def _handle(self) -> Any:
+        assignment = self._attempt.assignment
+        function = remote(assignment.name, returns=Any)
+        return with_node(lambda node: node.tasks.get(assignment.id, function))
+
+    def _is_retry_of_revoked(self, terminate: bool) -> bool:
+        """Return whether somebody has retried the task since it was revoked, to have it run."""
+        retried_at = self._attempt.assignment.retried_at
+        if retried_at is None or retried_at < revoked_at(self.request.id):
+            return False
+        if not terminate:
+            return True
+        # Terminating retries a task too, for the announcement, but after it has cancelled it.
+        history = with_node(lambda _: self._handle().details()).history
+        outcomes = [each.outcome for each in history if each.outcome not in (CRASHED, INTERRUPTED)]
+        return outcomes[-1:] not in ([], ["cancelled"])
+
     # Reporting how the previous attempt has ended.
 
+    def _settle_earlier_attempts(self) -> Exception | None:
+        """Report how the last run has ended. Return its error, unless the task is to run now."""
+        assignment = self._attempt.assignment
+        checkpoint = assignment.checkpoint
+        crashes = assignment.setbacks - assignment.failures
+        is_exhausted = max(assignment.failures, crashes, assignment.interruptions) >= RUNS_MAX
+        if checkpoint is None:
+            outcome, was_reported = INTERRUPTED, False
+        elif checkpoint.stage == STARTED:
+            outcome, was_reported = checkpoint.outcome, False
+        else:
+            outcome, was_reported = checkpoint.stage, True
+
+        # A broker redelivers what a worker hasn't acknowledged, and Celery never hears of that.
+        is_unacknowledged = outcome == INTERRUPTED and (checkpoint is None or self._task.acks_late)
+        needs_no_report = is_unacknowledged or (was_reported and self._is_requeued_after(outcome))
+        if needs_no_report and not is_exhausted:
+            return None
+
+        error: Exception
+        if is_exhausted and (needs_no_report or self._is_requeued_after(outcome)):
+            problem = f"the task was stopped {RUNS_MAX} times; the last time, {self._last_error()}"
+            error = MaxRetriesExceededError(problem)
+        elif outcome == TIMED_OUT:
+            limit = self.request.time_limits[0] or self._task.time_limit
+            error = TimeLimitExceeded(limit or self._app.conf.task_time_limit)
+        else:
+            error = WorkerLostError(self._last_error())
+
+        # Before 5.7, Celery would fail a task that has succeeded, and after a time limit it does.
+        if not self._is_requeued_after(outcome) and self._stored_meta()["status"] == states.SUCCESS:
+            return error
+        if was_reported:
+            # A callback may have killed the child. Whoever waits must be told all the same.
+            options = {"store_result": self.request.store_errors, "call_errbacks": False}
+            backend = self._task.backend
+            backend.mark_as_failure(self.request.id, error, request=self._context(), **options)
+            return error
+
+        self._attempt.checkpoint(outcome)
+        if not self._task.acks_late:
+            self.request.acknowledge()  # Celery's worker would have done so when the run began.
+        if isinstance(error, TimeLimitExceeded):
+            self._report_time_limit(error)
+        else:
+            self._report_loss(error)
+        return None if self._wants_requeue else error
+
+    def _is_requeued_after(self, outcome: str) -> bool:
+        task = self._task
+        if outcome == TIMED_OUT:
+            acks = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)  # Since 5.7.
+            return bool(task.acks_late and not acks)
+        return bool(task.acks_late and (outcome == INTERRUPTED or task.reject_on_worker_lost))
+
     def _last_error(self) -> str:
-        id = self._attempt.assignment.id
-        function = remote(self._attempt.assignment.name, returns=Any)
-        return str(with_node(lambda node: node.tasks.get(id, function).status().error))
+        return str(with_node(lambda _: self._handle().status()).error)
+
+    def _stored_meta(self) -> dict[str, Any]:
+        if not self._app.conf.result_backend or self.request.ignore_result:
+            return {"status": states.PENDING}
+        meta: dict[str, Any] = self._task.backend.get_task_meta(self.request.id)
+        return meta
 
     def _context(self) -> Any:
         effect = "a chord may be lost"
         return read_internal(self.request, "_context", None, project="Celery", effect=effect)
 
-    def _report_time_limit(self) -> NoReturn:
-        limit = self.request.time_limits[0] or self._task.time_limit
-        limit = limit or self._app.conf.task_time_limit
-        request, error = self.request, TimeLimitExceeded(limit)
+    def _report_time_limit(self, error: Exception) -> None:
+        request = self.request
+        (limit,) = error.args
         announced = []
 
         def notice(task_id: str, **_: Any) -> None:
@@ -243,7 +328,9 @@ class _Delivery:
             request.on_timeout(soft=False, timeout=limit)
         finally:
             signals.task_failure.disconnect(notice)
-        if request.id not in announced:
+        if self._is_requeued_after(TIMED_OUT):
+            request.reject(requeue=True)  # Before 5.7, that is left to `on_failure`.
+        elif request.id not in announced:
             # Celery 5.5 leaves this to `on_failure`, which would call the error callbacks again.
             try:
                 raise error
@@ -258,25 +345,20 @@ class _Delivery:
                 traceback=error.__traceback__,
                 einfo=info,
             )
-        _fail(self._task, error)
 
     def _report_loss(self, error: Exception) -> None:
         """Tell Celery, which fails the task, retries it, or rejects it to have it run again."""
-        request = self.request
-        if not self._task.acks_late:
-            # Celery's worker would have done this when the lost attempt began.
-            request.acknowledge()
         try:
             raise error
         except Exception:
-            request.on_failure(ExceptionInfo())
+            # With `return_ok`, Celery doesn't log a loss that the worker has logged already.
+            self.request.on_failure(ExceptionInfo(), return_ok=isinstance(error, WorkerLostError))
 
     def _state_after(self, loss: Exception) -> str:
         """Return the state of a lost task that won't run again here, or raise if it has failed."""
         request = self.request
         backend = self._task.backend
-        has_state = self._app.conf.result_backend and not request.ignore_result
-        meta = backend.get_task_meta(request.id) if has_state else {"status": states.FAILURE}
+        meta = self._stored_meta()
         if meta["status"] == states.SUCCESS and request.chord:
             # The child has died just after it stored its result, perhaps before it told its chord.
             backend.on_chord_part_return(self._context(), states.SUCCESS, meta["result"])
@@ -307,18 +389,12 @@ class _Delivery:
         accept_callback(os.getpid(), monotonic())
         if timeout:
             self._attempt.limit_time(timeout)
-        if not is_child():  # A thread can't be interrupted.
-            outcome = trace.trace_task_ret(*args, app=self._app)
-        else:
-            # This is how Celery's own children run a task. Unlike the above, it tells the task its
-            # worker's name. Sentry may have replaced `build_tracer` since we were imported.
-            task, app = self._task, self._app
-            effect = "tasks may not run"
-            if read_internal(task, "__trace__", None, project="Celery", effect=effect) is None:
-                name = self.request.hostname
-                task.__trace__ = trace.build_tracer(task.name, task, app.loader, name, app=app)
-            with soft_limit(soft_timeout, timeout_callback), exiting_like_a_child():
-                outcome = trace.fast_trace_task(*args)
+        try:
+            outcome = self._trace(args, soft_timeout, timeout_callback)
+        except (
+            Reject
+        ):  # It comes from `on_success` or `after_return`, which the tracer lets through.
+            outcome = (True, ExceptionInfo(), 0.0)
         if timeout:  # A kill during the callbacks would report a finished task as timed out.
             self._attempt.limit_time(inf)
 
@@ -327,6 +403,21 @@ class _Delivery:
             error = info.exception
             self._error = error.exc if isinstance(error, ExceptionWithTraceback) else error
         callback(outcome)
+
+    def _trace(
+        self, args: tuple[Any, ...], soft_timeout: float | None, on_timeout: Callable[..., object]
+    ) -> Any:
+        if not is_child():  # A thread can't be interrupted.
+            return trace.trace_task_ret(*args, app=self._app)
+        # This is how Celery's own children run a task. Unlike the above, it tells the task its
+        # worker's name. Sentry may have replaced `build_tracer` since we were imported.
+        task, app = self._task, self._app
+        effect = "tasks may not run"
+        if read_internal(task, "__trace__", None, project="Celery", effect=effect) is None:
+            name = self.request.hostname
+            task.__trace__ = trace.build_tracer(task.name, task, app.loader, name, app=app)
+        with soft_limit(soft_timeout, on_timeout), exiting_like_a_child():
+            return trace.fast_trace_task(*args)
 
 
 def _fail(

@@ -15,6 +15,7 @@ Losing the token, to eviction or a crash, only makes tasks read the log.
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -26,7 +27,7 @@ from microos._base.types import unpack_position
 from microos._endpoints.remote import remote
 from microos.errors import LimitError, RejectedError
 from microos.integrations.celery._cluster import RETENTION, bridged_apps, with_node
-from microos.integrations.celery._routing import SERVICE
+from microos.integrations.celery._routing import SERVICE, id_stem
 from microos.task._current import running_attempt
 
 WAITING_STATES = (states.PENDING, states.RETRY)
@@ -105,6 +106,16 @@ def revocation_of(id: str) -> bool | None:
     return with_node(lambda node: _lookup.find(node, id, epoch))
 
 
+def revoked_at(id: str) -> float:
+    """Return the Unix time at which an ID was last revoked, or 0."""
+    item = with_node(lambda node: _revocations(node).read(id))
+    return 0.0 if item is None else time.time() - (RETENTION - item.expires)
+
+
+def forget_revocation(id: str) -> None:
+    with_node(lambda node: _revocations(node).delete(id))  # A copy may list too many IDs.
+
+
 def remember(revocations: dict[str, bool]) -> None:
     """Store for each ID whether it is to be terminated. Every later `revocation_of` finds them."""
     try:
@@ -148,8 +159,9 @@ def _terminate(ids: set[str]) -> None:
     """Stop the children that run these tasks, and let another child announce that."""
     limit = limits.TASKS_LISTED_MAX
     running = with_node(lambda node: node.tasks.search(state="running", limit=limit))
+    stems = set(map(id_stem, ids))
     for task in running:
-        has_id = task.id in ids or task.id.rpartition(":")[0] in ids
+        has_id = task.id in ids or task.id.rpartition(":")[0] in stems
         if has_id and task.name.startswith(f"{SERVICE}."):
             _restart(task.id, remote(task.name, returns=Any))
     if len(running) == limit:

@@ -27,12 +27,28 @@ SERVICE = "celery"
 
 DEFAULT_QUEUE = "celery"
 
+SUFFIX_LENGTH = 12
+
 
 def function_name(task: str, queue: str) -> str:
     name = f"{SERVICE}.{task.removeprefix('celery.')}"  # Celery's built-in tasks have this prefix.
     if queue != DEFAULT_QUEUE:
         name = f"{name}@{as_word(queue)}"
     return usable_name(name, SERVICE)
+
+
+def id_with_suffix(id: str, digits: str) -> str:
+    """Return an ID for a further message of a Celery task, such as its retry."""
+    return f"{id_stem(id)}:{digits[:SUFFIX_LENGTH]}"
+
+
+def id_stem(id: str) -> str:
+    """Return a Celery task's ID or, if that leaves no room for a suffix, a shorter unique one."""
+    room = limits.TASK_ID_LENGTH - SUFFIX_LENGTH - 1
+    if len(id) <= room:
+        return id
+    digest = sha256(id.encode(errors="surrogatepass")).hexdigest()[:32]
+    return id[: room - len(digest)] + digest
 
 
 def require_own_task(app: Any, task: Any, envelope: dict[str, Any]) -> None:
