@@ -17,6 +17,7 @@ import trio
 import microos
 from microos import blocking
 from microos._base import limits
+from microos._base.security.access import Actor, Identity, on_behalf_of
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -354,6 +355,19 @@ async def test_the_policy_applies_to_buckets_on_an_engine(redis_url: str) -> Non
         ):
             with pytest.raises(UnauthorizedError):
                 await attempt()
+
+
+async def test_an_account_cannot_write_celerys_results_on_an_engine(redis_url: str) -> None:
+    async with opened({"backend": private(redis_url)}) as node:
+        results = node.kv.bucket("celery.results", int)
+        await results.put("k", 1)
+
+        with on_behalf_of(Actor(Identity("web", frozenset({"microos:kv:write"})), kind="http")):
+            await node.kv.bucket("prices", int).put("k", 2)
+            with pytest.raises(UnauthorizedError):
+                await results.put("k", 2)
+
+        assert await results.get("k") == 1
 
 
 async def test_a_hung_server_leaves_a_write_uncertain_and_a_read_unavailable() -> None:
