@@ -12,8 +12,10 @@ import glob
 import json
 import pickle
 import re
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from datetime import datetime
 from fnmatch import fnmatchcase
 from math import ceil, inf
 from secrets import token_hex
@@ -35,6 +37,18 @@ from microos.integrations.django._cache_lock import CacheLock
 from microos.integrations.django._signing import signed_bucket
 
 _DEFAULT_BUCKET = "django.cache"
+
+_REDIS_ONLY = {
+    "client _cache": "use the cache's own methods or a bucket from `node.kv.bucket`",
+    "sadd scard sdiff sdiffstore sinter sinterstore sismember smembers smismember smove spop "
+    "srandmember srem sscan sscan_iter sunion sunionstore": (
+        "store a set as one value of a `node.kv.bucket`, and change it with `update`"
+    ),
+    "hdel hexists hkeys hlen hset": "store each field under a key of its own, and use `keys`",
+    "zadd zcard zcount zincrby zpopmax zpopmin zrange zrangebyscore zrank zrem zremrangebyscore "
+    "zrevrange zrevrangebyscore zscore": "store the scores in a model with an index",
+}
+"""The attributes that only the backends for Redis have, and what to do instead."""
 
 
 class MicroosCache(BaseCache):  # type: ignore[misc]
@@ -79,10 +93,42 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         return self._read(key, version) is not None
 
     def set(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> None:
-        """Store a value."""
-        self._set_all([(key, value)], timeout, version)
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool:
+        """Store a value, and return whether it was stored, like django-redis.
+
+        Args:
+            key: The key.
+            value: Anything that can be pickled.
+            timeout: Seconds until it expires, or None for never. Defaults to the cache's `TIMEOUT`.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+            nx: Whether to store it only if the key is missing, as `add` does. Defaults to False.
+            xx: Whether to store it only if the key exists. Defaults to False.
+
+        Raises:
+            ValueError: If both `nx` and `xx` are true.
+        """
+        if nx and xx:
+            raise ValueError("nx and xx exclude each other; pass only one of them")
+        if nx:
+            return self.add(key, value, timeout, version)
+        if not xx:
+            return not self._set_all([(key, value)], timeout, version)
+
+        name = self._stored_key(key, version)
+        payload = self._cacheable_payload(key, value, version)
+        with self._outage_policy():
+            if payload is not None:
+                return self._bucket.replace(name, lambda _: payload, self._ttl(timeout)) is not None
+            self._bucket.delete(name)  # The previous value is stale now.
+        return False
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -114,10 +160,19 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             key: The key.
             version: The version of the key. Defaults to the cache's `VERSION`.
         """
+        milliseconds = self.pttl(key, version)
+        return None if milliseconds is None else ceil(milliseconds / 1000)
+
+    def pttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return what `ttl` does for `key` and `version`, but in milliseconds."""
         with self._outage_policy():
             seconds = self._bucket.ttl(self._stored_key(key, version))
-            return None if seconds == inf else ceil(seconds)
+            return None if seconds == inf else ceil(seconds * 1000)
         return 0  # `IGNORE_EXCEPTIONS` has turned an outage into a miss.
+
+    def persist(self, key: Any, version: int | None = None) -> bool:
+        """Remove the timeout of `key` in `version`, and return whether it had one."""
+        return bool(self.pttl(key, version)) and self.touch(key, None, version)
 
     def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
         """Set a key's timeout, like django-redis, and return whether the key exists.
@@ -128,6 +183,20 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             version: The version of the key. Defaults to the cache's `VERSION`.
         """
         return self.touch(key, to_seconds(timeout), version)
+
+    def pexpire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        """Call `expire` for `key` and `version`, with a `timeout` in milliseconds."""
+        is_number = isinstance(timeout, (int, float))
+        return self.expire(key, timeout / 1000 if is_number else timeout, version)
+
+    def expire_at(self, key: Any, when: float | datetime, version: int | None = None) -> bool:
+        """Call `expire` for `key` and `version`. `when` is a Unix time or a `datetime`."""
+        unix_time = when.timestamp() if isinstance(when, datetime) else when
+        return self.expire(key, unix_time - time.time(), version)
+
+    def pexpire_at(self, key: Any, when: float | datetime, version: int | None = None) -> bool:
+        """Call `expire_at` for `key` and `version`, with `when` in milliseconds."""
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
 
     def lock(
         self,
@@ -168,11 +237,21 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             thread_local=thread_local,
         )
 
-    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+    def incr(
+        self,
+        key: Any,
+        delta: Any = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> Any:
         """Atomically add `delta` to a value, keeping its expiry, and return the result.
 
-        As with django-redis, the result is None if an outage is ignored.
+        As with django-redis, the result is None if an outage is ignored, and with
+        `ignore_key_check`, a missing key starts at 0 and never expires.
         """
+        if ignore_key_check:
+            self.add(key, 0, None, version)
 
         def add_delta(payload: bytes) -> bytes:
             return _payload_of(_key_of(payload), _value_of(payload) + delta)
@@ -224,16 +303,7 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             prefix: The prefix of the keys. Defaults to the cache's `KEY_PREFIX`.
             itersize: The number of keys to delete at a time. Defaults to 1,024.
         """
-        if prefix is None:
-            prefix = self.key_prefix
-        if version is None:
-            version = self.version
-        # Stored keys include the prefix and the version, so build the pattern as a key is built.
-        # Wildcards in the prefix must only match themselves.
-        full_pattern = self.key_func(
-            _fnmatch_pattern_of(pattern), glob.escape(str(prefix)), version
-        )
-
+        full_pattern = self._full_pattern(pattern, version, prefix)
         batch_size = itersize or limits.KV_BULK_KEYS
         deleted = 0
         with self._outage_policy():
@@ -243,6 +313,30 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             for start in range(0, len(names), batch_size):
                 deleted += self._delete_matches(names[start : start + batch_size], full_pattern)
         return deleted
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a pattern, like django-redis. This also reads their values.
+
+        Args:
+            search: A pattern, as for `delete_pattern`.
+            version: The version of the keys. Defaults to the cache's `VERSION`.
+        """
+        pattern = self._full_pattern(search, version, None)
+        before, _, after = self.make_key("\0", version).partition("\0")
+        full_keys: list[str] = []
+        with self._outage_policy():
+            names = self._candidates(pattern)
+            for start in range(0, len(names), limits.KV_BULK_KEYS):
+                payloads = self._bucket.read_many(names[start : start + limits.KV_BULK_KEYS])
+                full_keys += map(_key_of, payloads.values())
+        matches = (each for each in full_keys if fnmatchcase(each, pattern))
+        return [each.removeprefix(before).removesuffix(after) for each in matches]
+
+    def iter_keys(
+        self, search: str, itersize: int | None = None, *, version: int | None = None
+    ) -> Iterator[str]:
+        """Iterate over the `keys` for `search` and `version`. `itersize` has no effect."""
+        return iter(self.keys(search, version))
 
     def clear(self) -> None:
         """Delete every key in this cache's bucket, whatever its prefix and version."""
@@ -272,6 +366,14 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Call `delete_many` without blocking the event loop."""
         await sync_to_async(self.delete_many)(keys, version)
+
+    def __getattr__(self, name: str) -> Any:
+        # Libraries probe for django-redis with `hasattr`, so these must not exist as methods.
+        message = f"{type(self).__name__!r} object has no attribute {name!r}"
+        for names, remedy in _REDIS_ONLY.items():
+            if name in names.split():
+                message += f", because it isn't Redis; {remedy}, or keep a Redis cache for this"
+        raise AttributeError(message, name=name, obj=self)
 
     @contextmanager
     def _outage_policy(self) -> Iterator[None]:
@@ -316,6 +418,15 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
             PAYLOAD_MAX,
         )
         return None
+
+    def _full_pattern(self, pattern: str, version: int | None, prefix: str | None) -> str:
+        if prefix is None:
+            prefix = self.key_prefix
+        if version is None:
+            version = self.version
+        # Stored keys include the prefix and the version, so build the pattern as a key is built.
+        # Wildcards in the prefix must only match themselves.
+        return str(self.key_func(_fnmatch_pattern_of(pattern), glob.escape(str(prefix)), version))
 
     def _candidates(self, pattern: str) -> list[str]:
         """Return the stored keys that match a pattern, and the hashed ones, which might."""

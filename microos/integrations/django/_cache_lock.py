@@ -76,13 +76,32 @@ class CacheLock:
     def __exit__(self, *exception: object) -> None:
         self.release()
 
-    def acquire(self, blocking: bool | None = None, blocking_timeout: float | None = None) -> bool:
+    def acquire(
+        self,
+        blocking: bool | None = None,
+        blocking_timeout: float | None = None,
+        *,
+        sleep: float | None = None,
+        token: None = None,
+    ) -> bool:
         """Try to take the lock, and return whether that has worked.
 
         Args:
             blocking: Whether to wait. Defaults to the lock's own option.
             blocking_timeout: The most seconds to wait. Defaults to the lock's own option.
+            sleep: Seconds between attempts. Defaults to the lock's own option.
+            token: Not supported, unlike in redis-py.
+
+        Raises:
+            TypeError: If you pass a `token`.
         """
+        if token is not None:
+            raise TypeError(
+                "a cache lock chooses its own token; to release it in another thread, pass "
+                "thread_local=False to `cache.lock`, and in another process, call `cache.delete`"
+            )
+        if sleep is None:
+            sleep = self._sleep
         if blocking is None:
             blocking = self._blocking
         if blocking_timeout is None:
@@ -91,9 +110,9 @@ class CacheLock:
 
         payload = self._new_payload()
         while not self._bucket.add(self._name, payload, self._timeout or RENEWED_TTL):
-            if not blocking or time.monotonic() + self._sleep > deadline:
+            if not blocking or time.monotonic() + sleep > deadline:
                 return False
-            time.sleep(self._sleep)
+            time.sleep(sleep)
 
         self._local.ownership = ownership = _Ownership(payload, threading.Event())
         if not self._timeout:

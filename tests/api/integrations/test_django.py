@@ -141,6 +141,10 @@ cache_parameters = st.fixed_dictionaries(
 class ReferenceCache(locmem.LocMemCache):  # type: ignore[misc]
     """Django's locmem backend, without three quirks that django-redis doesn't have."""
 
+    def set(self, *arguments: Any, **options: Any) -> bool:
+        super().set(*arguments, **options)
+        return True  # Django specifies no result, and code for django-redis checks this one.
+
     def delete(self, key: Any, version: int | None = None) -> Any:
         return self.has_key(key, version) and super().delete(key, version)  # It may have expired.
 
@@ -269,6 +273,54 @@ class TestCache:
             assert lock.reacquire()
         assert not lock.locked()
 
+    def test_conditional_writes_follow_django_redis(self) -> None:
+        cache = MicroosCache("conditions", {})
+
+        assert not cache.set("key", 1, xx=True)
+        assert cache.set("key", 2, nx=True)
+        assert not cache.set("key", 3, nx=True)
+        assert cache.get("key") == 2
+        assert cache.set("key", 4, None, xx=True)
+        assert (cache.get("key"), cache.ttl("key")) == (4, None)
+        assert not cache.set("key", bytes(2**20), xx=True) and not cache.has_key("key")
+        assert [cache.incr("new", 2, ignore_key_check=True) for _ in range(2)] == [2, 4]
+
+    def test_expiry_follows_django_redis(self) -> None:
+        cache = MicroosCache("expiry", {})
+        cache.set("key", 1, None)
+        hour = timedelta(hours=1)
+        when = datetime.now() + hour
+        calls: list[tuple[Any, object]] = [
+            (cache.pexpire, 3_600_000),
+            (cache.pexpire, hour),
+            (cache.expire_at, when),
+            (cache.expire_at, int(when.timestamp())),
+            (cache.pexpire_at, when.astimezone()),
+            (cache.pexpire_at, int(when.timestamp() * 1000)),
+        ]
+
+        for expire, argument in calls:
+            assert expire("key", argument) and not expire("missing", argument)
+            assert 3600 - TIMEOUT <= (cache.pttl("key") or 0) / 1000 <= 3601
+            assert cache.persist("key") and not cache.persist("key")
+            assert (cache.pttl("key"), cache.pttl("missing")) == (None, 0)
+
+    @pytest.mark.parametrize("name", ["client", "_cache", "sadd", "hset", "zadd"])
+    def test_what_only_redis_has_is_missing_and_names_a_remedy(self, name: str) -> None:
+        cache = MicroosCache("redis", {})
+
+        assert not hasattr(cache, name)
+        with pytest.raises(AttributeError, match="keep a Redis cache"):
+            getattr(cache, name)
+
+    def test_a_lock_takes_the_arguments_of_redis_py(self) -> None:
+        lock: Any = MicroosCache("arguments", {}).lock("job", timeout=1000, sleep=1000)
+
+        assert lock.acquire(sleep=0.001) and lock.extend(0.05, replace_ttl=True)
+        assert lock.acquire(sleep=0.001, blocking_timeout=TIMEOUT)
+        with pytest.raises(TypeError, match="thread_local=False"):
+            lock.acquire(token="mine")
+
     def test_delete_pattern_follows_django_redis(self) -> None:
         cache = MicroosCache("patterns", {"KEY_PREFIX": "[shop]"})
         hashed = ["a" * 2000 + "x", "a" * 2000 + "y", "a\nx"]
@@ -288,6 +340,7 @@ class TestCache:
             for pattern, expected in matches.items():
                 cache.set_many(dict.fromkeys([*keys, "a3"], 1))
                 cache.delete("a3")
+                assert set(cache.keys(pattern)) == set(cache.iter_keys(pattern)) == expected
                 assert cache.delete_pattern(pattern, itersize=4) == len(expected)
                 assert cache.get_many(keys).keys() == keys - expected
 
