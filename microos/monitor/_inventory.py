@@ -351,7 +351,10 @@ class Inventory:
         now = self._clock.now()
         is_stale = self._kernel.log.is_stale
         for name in sorted({*expected, *losses}):
-            if self._catalog.own_instances(name):
+            # Each module of Celery tasks is a service, which the application has never declared and
+            # wouldn't know to forget after a rename. Nothing calls it, either. If its workers are
+            # missing, so is the service `celery`, and tasks that wait are a finding of their own.
+            if self._catalog.own_instances(name) or name.startswith("celery."):
                 continue
             outage = self._service_outage(
                 name, expected.get(name), losses.get(name), now, is_stale=is_stale
@@ -449,7 +452,7 @@ class Inventory:
                 f"instances first (`microos services {service}` lists them)",
                 reason="needed",
             )
-        is_down = any(outage.name == service for outage in self.service_outages())
+        is_down = service in {*self._known, *(outage.name for outage in self.service_outages())}
         # After a restore, only the peerings may remember that the service used to run here.
         if not is_down and service not in self._imports.provided:
             raise RejectedError(

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from microos import remote
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._base import limits
@@ -301,3 +302,38 @@ def test_a_restore_keeps_an_outage_and_deregistering_the_database_ends_it() -> N
         assert outages(cluster, 0) == []
 
     run_cluster(scenario, 4, first=3)
+
+
+@pytest.mark.slow
+def test_a_module_of_celery_tasks_is_only_missed_if_tasks_wait_for_it() -> None:
+    def celery(number: int) -> list[Service]:
+        names = {3: ["celery", "celery.mail", "celery.beat"], 4: ["celery", "celery.emails"]}
+        declared = [Service(name) for name in names.get(number, [])]
+        for service in declared:
+
+            @service.task
+            async def send() -> None: ...
+
+        return declared
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start_client(cluster, 3)
+        await cluster.sleep(1.0)
+        await cluster.stop(3)
+        await start_client(cluster, 4)
+        await cluster.sleep(SETTLE)
+
+        # The inventory has recorded these outages, as one of an earlier release would have.
+        assert await findings(cluster, 0, "service_down") == []
+        (family,) = await cluster[0]._kernel.telemetry.cluster_collectors["services"](1.0)
+        assert {sample.labels[0] for sample in family.samples} == {"celery", "celery.emails"}
+        await cluster[0].monitor.forget_service("celery.beat")
+
+        await cluster[0].tasks.enqueue(remote("celery.mail.send", returns=None))
+        await cluster.stop(4)
+        await cluster.sleep(SETTLE + SETTINGS.monitor.consumer_delay)
+        assert await findings(cluster, 0, "service_down") == [("celery", "critical")]
+        assert await findings(cluster, 0, "task_backlog") == [("celery.mail.send", "warning")]
+
+    run_cluster(scenario, 5, services=celery, first=3)
