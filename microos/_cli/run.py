@@ -40,6 +40,7 @@ from microos._cli.supervisor import (
 )
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.detection import declare_server
+from microos._hosting.servers.releases import UnknownReleaseError
 from microos._hosting.servers.reloading import HELD_SIGNALS, Invocation
 from microos._node.internals import features_of, wait_running
 from microos.errors import MicroosError, SettingsError
@@ -221,7 +222,7 @@ def _supervise(process: ServiceProcess, options: argparse.Namespace, invocation:
         return [Worker(str(number), main) for number in range(1, options.workers + 1)]
 
     def next_workers() -> list[Worker]:
-        invocation.enter_directory()
+        invocation.enter_release()
         return workers_for(_load_process(options))
 
     # Only the workers write to the log file.
@@ -497,6 +498,9 @@ class _WorkerPool(Supervisor):
             workers = self._next_workers()
         except MicroosError as error:
             log_node_event(record("error", "worker.failed_to_start", {"reason": str(error)}))
+            if isinstance(error, UnknownReleaseError):  # Only a restart can run the new release.
+                self.exit_code = 1
+                self._stop()
             return
         for worker in self._incoming:  # They have the code of an earlier reload.
             worker.stop()

@@ -14,7 +14,6 @@ import sys
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import zip_longest
 from pathlib import Path
 
 import msgspec
@@ -27,6 +26,11 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.version import microos_version
 from microos._hosting.companions.agent import agent_of
 from microos._hosting.companions.companion import Companion, kill_if_hung
+from microos._hosting.deployment_checks import (
+    sample_celery_tasks,
+    warn_if_moved,
+    warn_if_release_is_old,
+)
 from microos._hosting.host import NodePlan
 from microos._hosting.servers import stopping
 from microos._hosting.servers.app_server import AppServer
@@ -40,7 +44,7 @@ from microos._hosting.workers.siblings import (
     temporary_directory,
 )
 from microos._kernel.net import wire
-from microos._kernel.net.local import WORKERS_DIRECTORY, sockets
+from microos._kernel.net.local import WORKERS_DIRECTORY
 from microos._kernel.storage.files import storage_error
 from microos._kernel.workers.registry import ProcessRecord
 from microos._kernel.workers.secret_keys import check_secret_keys, secret_key_digests
@@ -81,7 +85,9 @@ async def enter_shared_directory(
             return None
         if settings.data_dir is not None:
             plan = replace(plan, credential_dir=registry.directory)
-            await trio.to_thread.run_sync(_warn_if_moved, plan, registry)
+            await trio.to_thread.run_sync(warn_if_moved, plan, registry)
+        if server is not None:
+            await trio.to_thread.run_sync(warn_if_release_is_old, plan, server.pid)
         entering = registry.enter(holds="never" if wants_agent else "if_first")
         disk = await stack.enter_async_context(entering)
     except OSError as error:
@@ -144,39 +150,6 @@ def _is_applications_script(plan: NodePlan) -> bool:
     return has_web_application or os.path.exists(data_dir / SERVED)
 
 
-def _warn_if_moved(plan: NodePlan, registry: SiblingRegistry) -> None:
-    """Warn if an application starts in a new directory while it is still running in another."""
-    own = registry.own
-    # A directory is new until a process with services has created the file `SERVED` in it.
-    if own.role != "worker" or os.path.exists(registry.directory / SERVED):
-        return
-    # The sockets of the user's members are symlinks into their data directories.
-    in_use = {path.resolve().parent for path in sockets(own.cluster) if path.is_symlink()}
-    for old in sorted(in_use - {registry.directory}):
-        processes = live_processes(old)
-        is_same_server = own.is_supervised and any(each.server == own.server for each in processes)
-        has_our_services = any(set(each.services) & set(own.services) for each in processes)
-        # With seeds, a second server on the machine is simply one more member.
-        is_next_release = not plan.settings.seeds and _differ_in_one_name(old, registry.directory)
-        if is_same_server or (has_our_services and is_next_release):
-            log_event(
-                plan.observe,
-                "warning",
-                "node.data_dir_changed",
-                old=str(old),
-                new=str(registry.directory),
-                advice=(
-                    "the new directory lacks the old one's sessions, tasks and keys; if this is a "
-                    "new release, keep `data_dir` outside the code, and move the old one there"
-                ),
-            )
-
-
-def _differ_in_one_name(first: Path, second: Path) -> bool:
-    """Return whether two paths are related like `releases/1/data` and `releases/2/data`."""
-    return sum(one != other for one, other in zip_longest(first.parts, second.parts)) == 1
-
-
 def _choose_registry(plan: NodePlan, server: AppServer | None) -> SiblingRegistry | None:
     """Return the registry of the directory that this process shares, or None if it shares none."""
     settings = plan.settings
@@ -225,6 +198,7 @@ def _own_record(plan: NodePlan, server: AppServer | None) -> ProcessRecord:
         setup=_setup_of(settings),
         inheritance="" if is_script else _inheritance(),
         secret_keys=secret_key_digests(),
+        celery_tasks=sample_celery_tasks(plan.services),
         task_group=_task_group(plan) if plan.wants_runner else "",
     )
 

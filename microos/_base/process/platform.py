@@ -771,6 +771,15 @@ def _stat(pid: int | str) -> dict[int, str]:
     return dict(enumerate(after_name.split(), start=_STATE))
 
 
+def process_age(pid: int) -> float | None:
+    """Return the seconds since a process was started, or None if it can't be seen."""
+    process = process_info(pid)
+    if process is None:
+        return None
+    now = time.clock_gettime(time.CLOCK_BOOTTIME) if _has_proc() else time.time()
+    return now - process.started_at
+
+
 def _start_time(stat: dict[int, str]) -> float:
     return int(stat[_START_TIME]) / os.sysconf("SC_CLK_TCK")
 

@@ -16,15 +16,21 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from contextlib import suppress
+from multiprocessing import spawn
 from typing import NoReturn
 
 from microos._base.process import platform
 from microos._base.python.internals import run_exit_hooks
+from microos._hosting.servers.releases import ReleaseChange, ReleaseLink, find_links
+from microos.errors import MicroosError
 
 VARIABLE = "_MICROOS_RELOAD"
-"""Carries the directory and the IDs of all descendants from one execution to the next."""
+"""Carries the directory, the IDs of all descendants and the symlinks to the next execution."""
+
+SEARCH_PATHS = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "PWD")
+"""The variables that move on to the next release. Any other may say where the data is."""
 
 HELD_SIGNALS = (signal.SIGHUP, signal.SIGTERM)
 """These wait while the next execution imports the application, because it has no handlers yet."""
@@ -35,8 +41,13 @@ class Invocation:
 
     def __init__(self) -> None:
         inherited = os.environ.pop(VARIABLE, "")
-        directory, children = json.loads(inherited) if inherited else (_directory(), [])
+        if inherited:
+            directory, children, *links = json.loads(inherited)
+        else:
+            directory, children = platform.working_directory(), []
+            links = find_links(directory)
         self._directory: str = directory
+        self._links = [ReleaseLink(*each) for each in links]
         self._children: list[list[int]] = children
         self._terminals = [descriptor for descriptor in (0, 1, 2) if os.isatty(descriptor)]
         self.is_repeated = bool(inherited)
@@ -52,10 +63,36 @@ class Invocation:
         """Return whether SIGHUP has its original meaning, and so should stop the command."""
         return not all(map(os.isatty, self._terminals))
 
-    def enter_directory(self) -> None:
-        """Follow a symlink such as `current` to the release that it leads to now."""
-        with suppress(OSError):  # If the code is gone too, importing it fails with its path.
-            os.chdir(self._directory)
+    def enter_release(self) -> ReleaseChange:
+        """Move this process, and the Python processes that it will start, to the newest release.
+
+        Raises:
+            UnknownReleaseError: If only the process manager can tell which release that is.
+            MicroosError: If the release lacks the directory or the interpreter. Nothing has moved.
+        """
+        change = ReleaseChange(self._links)
+        directory, executable = change.follow(self._directory), change.follow(sys.executable)
+        try:
+            os.stat(executable)
+            # A command may be started in a directory that it can't enter, as by `sudo -u`.
+            tolerated = [PermissionError] if directory == self._directory else []
+            with suppress(*tolerated):
+                os.chdir(directory or os.curdir)
+        except OSError as error:
+            problem = f"cannot reload: {error.filename}: {error.strerror}"
+            raise MicroosError(f"{problem}; check that the release is complete") from error
+        self._directory, self._links = directory, change.links
+
+        # The release may have a virtual environment of its own. `multiprocessing` starts a worker
+        # with our interpreter, our search path and our script, all of which name the old one.
+        sys.executable = executable
+        spawn.set_executable(executable)
+        sys.path[:] = map(change.follow, sys.path)
+        main = sys.modules["__main__"]
+        if script := getattr(main, "__file__", None):
+            main.__file__ = change.follow(script)
+        _follow_variables(change, os.environ)
+        return change
 
     def collect_children(self) -> None:
         """Keep the previous execution's children from becoming zombies. This starts threads."""
@@ -70,7 +107,10 @@ class Invocation:
             threading.Thread(target=collect, args=[ids], name="microos-reaper", daemon=True).start()
 
     def repeat(self, should_stop: Callable[[], bool]) -> NoReturn:
-        """Run the exit hooks, and replace this program with a new run of the same command."""
+        """Run the exit hooks, and replace this program with a new run of the same command.
+
+        If there is no release to run, this exits with status 1, as it would if that were broken.
+        """
         run_exit_hooks()
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError, AttributeError):  # It is closed or missing.
@@ -81,18 +121,23 @@ class Invocation:
         ]
         # What the application has since loaded from a `.env` file would override the new file.
         environment = platform.initial_environment()
-        environment[VARIABLE] = json.dumps([self._directory, children])
-        self.enter_directory()
+        try:
+            change = self.enter_release()
+        except MicroosError as error:
+            sys.exit(str(error))
+        _follow_variables(change, environment)
+        environment[VARIABLE] = json.dumps([self._directory, children, *self._links])
+        arguments = [
+            change.follow(each) if each == sys.argv[0] else each for each in sys.orig_argv[1:]
+        ]
         signal.pthread_sigmask(signal.SIG_BLOCK, HELD_SIGNALS)
         if should_stop():
             signal.raise_signal(signal.SIGTERM)  # It remains pending for the next execution.
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+        os.execve(sys.executable, [sys.executable, *arguments], environment)
 
 
-def _directory() -> str:
-    """Return the working directory, with its symlinks unresolved if the shell has named it."""
-    named = os.environ.get("PWD", "")
-    with suppress(OSError):
-        if os.path.isabs(named) and os.path.samefile(named, os.curdir):
-            return named
-    return platform.working_directory()
+def _follow_variables(change: ReleaseChange, environment: MutableMapping[str, str]) -> None:
+    for name in SEARCH_PATHS:
+        if name in environment:
+            paths = environment[name].split(os.pathsep)
+            environment[name] = os.pathsep.join(map(change.follow, paths))

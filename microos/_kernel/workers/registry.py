@@ -53,6 +53,8 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     """A digest of what else an agent would get from this process, such as its release and log."""
     secret_keys: tuple[str, ...] = ()
     """A digest of the web application's `SECRET_KEY`, and of each of its fallbacks."""
+    celery_tasks: tuple[str, ...] = ()
+    """Digests of some of its Celery tasks' names, which tell one such application from another."""
 
     is_member: bool = False
     """Whether the process holds the directory, and runs its member."""
