@@ -13,7 +13,7 @@ spec:
         app: shop
         microos-client: "true" # The chart's NetworkPolicy admits pods with this label.
     spec:
-      terminationGracePeriodSeconds: 60 # More than shutdown.grace_period.
+      terminationGracePeriodSeconds: 60 # More than shutdown.grace_period and any Celery task.
       securityContext: # This and the container's satisfy the `restricted` pod policy.
         runAsNonRoot: true
         runAsUser: 10001

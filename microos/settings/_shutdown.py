@@ -19,7 +19,8 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
     """The total number of seconds that a stopping node waits for calls, tasks, event handlers and
     critical sections to finish. If the code that holds a lease is still running after the grace
     period, the lease is left to expire instead of being released. By default it is 25 seconds, but
-    when a web server stops, tasks without `at_most_once` get only about three.
+    when a web server stops, tasks without `at_most_once` get only about three. Celery's tasks get
+    the whole period there, and a dedicated worker waits for them without limit unless this is set.
     """
 
     drain_timeout: Delay | None = None
