@@ -4,6 +4,8 @@ A companion runs while another process uses it, and for a while longer if a serv
 may start another worker. Such a server runs none of our code, and once it exits, a container or
 systemd kills what is left. Its last worker therefore *dismisses* the companions, and stays until
 each has exited or said that it `outlives` the server.
+
+The agent stays until the runner's last task has ended, but expects to be killed before that.
 """
 
 from __future__ import annotations
@@ -88,6 +90,7 @@ class CompanionLifetime:
                     self._shorten_grace_period(users)
                     self._kernel.tasks.spawn(self._follow_aborts)
                     return reason
+                self._prepare_for_kill(users)
                 await self._release_stopping_servers(_stopping_servers(others.live), users)
                 is_staying = bool(users) and self._terminate_at == inf
             # None keeps the reads frequent, for when we have no users or have received SIGTERM.
@@ -124,6 +127,13 @@ class CompanionLifetime:
         else:
             self._deserted_at = inf
 
+    def _prepare_for_kill(self, users: Sequence[ProcessRecord]) -> None:
+        """Keep the data safe from when only tasks keep us running, until a worker returns."""
+        if any(each.role == "worker" and each.phase == "open" for each in users):
+            self._kernel.shutdown.expect_kill(False)
+        elif any(each.finishes_tasks and each.has_node for each in users):
+            self._kernel.shutdown.expect_kill(True)
+
     def _shorten_grace_period(self, users: Sequence[ProcessRecord]) -> None:
         """Count it from the server's stop, because the server only allows for one such period."""
         shutdown = self._kernel.shutdown
@@ -139,9 +149,10 @@ class CompanionLifetime:
         active = [each for each in users if each.has_node]
         stopping_servers = _stopping_servers(users)
 
-        if own.ends_with_server and own.server in stopping_servers and not _is_upgrade(own, active):
-            # Our server's exit will kill this process, so stay only for that server's own users.
-            # Any others have to start a new companion.
+        # If our server's exit will kill this process, or is meant to say that its tasks are done,
+        # stay only for that server's own users. Any others have to start a new companion.
+        is_bound = own.ends_with_server or self._kernel.shutdown.leases.waits_without_limit
+        if is_bound and own.server in stopping_servers and not _is_upgrade(own, active):
             return "" if any(each.server == own.server for each in active) else "unused"
 
         # Without a dismissal or SIGTERM (`_terminate_at`), linger in case the users are restarted.
@@ -207,7 +218,8 @@ class CompanionLifetime:
     async def _follow_aborts(self) -> None:
         while True:
             with suppress(OSError):
-                if any(each.phase == "aborting" for each in await self._users()):
+                aborting = [each for each in await self._users() if each.phase == "aborting"]
+                if any(self._registry.own.is_awaited_by(each.server) for each in aborting):
                     self._kernel.shutdown.abort()
                     return
             await self._clock.sleep(POLL_INTERVAL)
@@ -224,7 +236,7 @@ def _is_upgrade(own: ProcessRecord, users: Sequence[ProcessRecord]) -> bool:
 def _delays(user: ProcessRecord, server: str) -> bool:
     """Return whether a stopping server is waiting for this user's node to close."""
     # A runner may serve other servers than the one that has started it.
-    is_awaited = server not in user.outlives if user.is_companion else user.server == server
+    is_awaited = user.is_awaited_by(server) if user.is_companion else user.server == server
     return user.has_node and is_awaited
 
 
@@ -258,9 +270,10 @@ async def dismiss_companions(
         if kernel.shutdown.is_aborted and registry.own.phase != "aborting":
             await registry.update(phase="aborting")
             deadline = clock.now() + LINGER
-        # A companion that has begun to stop limits its own handover.
-        is_handing_over = any(each.phase != "open" for each in awaited)
-        if clock.now() > deadline and (kernel.shutdown.is_aborted or not is_handing_over):
+        # A companion that has begun to stop sets its own limits, and the agent only follows it.
+        if any(each.phase != "open" for each in awaited) and not kernel.shutdown.is_aborted:
+            deadline = max(deadline, clock.now() + max(settings.stall_timeout, LINGER))
+        if clock.now() > deadline:
             raise ShutdownError(
                 f"the {awaited[0].role} of {registry.directory} (process {awaited[0].pid}) hasn't "
                 "stopped, and may lose its in-memory keys; check whether it is paused",
@@ -281,4 +294,4 @@ async def _awaited_companions(registry: WorkerRegistry) -> list[ProcessRecord]:
     live = (await registry.read()).live
     if any(each.server == server and each.has_node and not each.is_companion for each in live):
         return []
-    return [each for each in live if each.is_companion and server not in each.outlives]
+    return [each for each in live if each.is_companion and each.is_awaited_by(server)]

@@ -337,7 +337,8 @@ class DirectorySharing:
         own = self._registry.own
         shutdown = self._kernel.shutdown
         with suppress(OSError):
-            await self._registry.update(phase="stopping")
+            finishes_tasks = shutdown.leases.has_tasks_to_finish
+            await self._registry.update(phase="stopping", finishes_tasks=finishes_tasks)
             if not own.is_member:
                 return
             live = (await self._registry.read()).live

@@ -83,6 +83,8 @@ class ProcessRecord(msgspec.Struct, frozen=True):
 
     grace_used: float = 0.0
     """The seconds for which the process had been stopping when it dismissed the companions."""
+    finishes_tasks: bool = False
+    """Whether it began to stop while it had tasks that must finish (`shutdown/leases.py`)."""
     outlives: tuple[str, ...] = ()
     """The stopping servers that needn't wait for this companion, because others still use it."""
     left_servers: tuple[str, ...] = ()
@@ -103,6 +105,12 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     def has_node(self) -> bool:
         """Whether the process's node has yet to close."""
         return self.phase in ("open", "stopping")
+
+    def is_awaited_by(self, server: str) -> bool:
+        """Return whether a stopping server has to wait for this companion."""
+        # A site's restart mustn't take as long as the longest task of the worker beside it.
+        is_busy_for_another = self.finishes_tasks and self.is_supervised and self.server != server
+        return server not in self.outlives and not is_busy_for_another
 
     def conflict(self, other: "ProcessRecord") -> str:
         """Return why `other` can't be a worker of the same application, or an empty string.
