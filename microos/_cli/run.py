@@ -301,6 +301,7 @@ class ServiceProcess:
             observe=None,
             client=False,
             may_share=self.may_share,
+            is_dedicated_worker=True,
         )
         server = daemon.http_server(self.http)
         reporter = _StartupReporter(services, front_end, link, self.waits_for_schedules)
