@@ -393,7 +393,8 @@ class TaskWorker:
             # or Sentry may be initialized only in this process.
             with sentry.isolated(assignment.name):
                 await report_failure(assignment, end)
-            self._log(assignment, end)
+            if not end.outcome.is_handled:  # Otherwise, its framework has logged it.
+                self._log(assignment, end)
         elif end.outcome.is_decline and self._warnings.is_due(assignment.name):
             log_event(
                 self._kernel.runtime.observe,

@@ -201,6 +201,7 @@ def many_workers(log: Log, n: int) -> list[Any]:
         batch(*[worker(NAME, generation=2 + number) for number in range(n)]),
         batch(*[task.PauseWorker(1, 0)] * n),
         batch(*[task.UpdateAttempt(id, NAME, fence, 0.5, "", False) for id, fence in attempts]),
+        batch(*[task.RecordCheckpoint(id, NAME, fence, "started") for id, fence in attempts]),
         batch(*[task.FinishAttempt(id, NAME, fence, failed) for id, fence in attempts]),
         sessions.CloseSessions(tuple(opened)),
     ]

@@ -12,8 +12,8 @@ attempt has ended. Nothing cheaper is exact, because a machine may fail between 
 | The checkpoint | This attempt |
 |---|---|
 | None | Runs the task: it has never started, or has been retried by hand or restored since |
-| Started, and exceeded its time limit | Reports `TimeLimitExceeded`, and runs it if Celery requeues |
-| Started, and lost its child | Reports `WorkerLostError`, and runs it if Celery requeues |
+| Started, and exceeded its time limit | Reports `TimeLimitExceeded`; runs it if Celery requeues |
+| Started, and lost its child | Reports `WorkerLostError`; runs it if Celery requeues |
 | Started, and interrupted or lost its worker | Runs it with `acks_late`, or else reports the loss |
 | Reporting one of these | The same, but without calling the task's callbacks a second time |
 """
@@ -391,9 +391,7 @@ class _Delivery:
             self._attempt.limit_time(timeout)
         try:
             outcome = self._trace(args, soft_timeout, timeout_callback)
-        except (
-            Reject
-        ):  # It comes from `on_success` or `after_return`, which the tracer lets through.
+        except Reject:  # The tracer lets it through from `on_success` and `after_return`.
             outcome = (True, ExceptionInfo(), 0.0)
         if timeout:  # A kill during the callbacks would report a finished task as timed out.
             self._attempt.limit_time(inf)

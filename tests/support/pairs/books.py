@@ -65,6 +65,8 @@ class Loss(Enum):
     """Groups of earlier releases have had no consumer for a week, and no longer hold events. That
     excuses none of the shop's records.
     """
+    RUNNING_TASKS = auto()
+    """A worker has died or lost its lease, so the Celery tasks that it had started have failed."""
     TASK_IDS = auto()
     """The IDs of finished tasks have had their hour, and must make room."""
 
@@ -132,6 +134,9 @@ class Books:
         declared = DeclaredLoss(loss, since, until, endpoints)
         self.losses.append(declared)
         return declared
+
+    def has_declared(self, loss: Loss) -> bool:
+        return any(each.loss is loss for each in self.losses)
 
     async def read_doctor(self, node: microos.Node) -> list[Finding]:
         """Return the findings that ask for attention, and note that somebody has seen them."""

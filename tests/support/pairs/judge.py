@@ -11,7 +11,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import microos
 from microos.auth import acting_as
@@ -68,6 +68,7 @@ async def judge(
     problems = await _wait_for_calm(sites, patience, is_known)
     for site in sites:
         problems += _check_responses(site)
+        problems += _check_celery_runs(site)
         problems += await _try_every_feature(site)
         problems += _check_tracebacks(site)
     return problems
@@ -91,6 +92,7 @@ async def _wait_for_calm(
                     nodes[each.name] = await processes.enter_async_context(each.new_process())
                 records[each.name] = await read_records(nodes[each.name])
             node = nodes[site.name]
+            await _write_off_lost_tasks(site, node)
             problems = await _findings(site, node)  # The balance asks what `doctor` has shown.
             providers = [(each.books, records[each.name]) for each in site.imports]
             problems += balance(
@@ -141,10 +143,24 @@ async def _check_invoices(site: BillingSite, records: Records) -> list[Problem]:
         "wrong invoices": [
             f"{id}: {text}"
             for id, text in invoices.items()
-            if text != f"goods for {id}, postage for {id}"
+            if text != f"goods for {id}, postage for {id}" and not _is_lost_task(site, text)
         ],
     }
     return [Problem(site.name, name, examples(ids)) for name, ids in differences.items() if ids]
+
+
+def _is_lost_task(site: Site, error: str) -> bool:
+    """Return whether an error is that of a Celery task whose worker was known to be lost."""
+    is_lost = "WorkerLostError" in error or "exited or lost its lease" in error
+    return is_lost and site.books.has_declared(Loss.RUNNING_TASKS)
+
+
+async def _write_off_lost_tasks(site: Site, node: microos.Node) -> None:
+    """Delete them as an operator would, so that `doctor` only has other failures to report."""
+    if site.books.has_declared(Loss.RUNNING_TASKS):
+        for task in await node.tasks.search(state="failed"):
+            if task.name.startswith("celery.") and _is_lost_task(site, task.error):
+                await node.tasks.get(task.id, microos.remote(task.name, returns=Any)).delete()
 
 
 async def _unfinished_work(site: Site, node: microos.Node) -> list[Problem]:
@@ -170,6 +186,23 @@ async def _findings(site: Site, node: microos.Node) -> list[Problem]:
 
 
 # What has to be right at the first try.
+
+
+def _check_celery_runs(site: Site) -> Iterator[Problem]:
+    """Check that no message has run twice, unless a restore has brought it back in between."""
+    restores = [each for each in site.books.losses if each.loss is Loss.CHANGES_SINCE_BACKUP]
+    last_runs: dict[str, float] = {}
+    repeated = []
+    for entry in site.journal():
+        if entry.record == "celery runs":
+            message, time = entry.id.split()
+            before, last_runs[message] = last_runs.get(message), float(time)
+            if before is not None and not any(
+                before <= each.until and each.since <= float(time) for each in restores
+            ):
+                repeated.append(message)
+    if repeated:
+        yield Problem(site.name, "a Celery task ran twice", examples(repeated))
 
 
 def _check_responses(site: Site) -> Iterator[Problem]:
@@ -351,5 +384,6 @@ def _check_tracebacks(site: Site) -> Iterator[Problem]:
     for traceback in dict.fromkeys(site.tracebacks()):
         is_in_application = f"{Path(__file__).parent.name}/" in traceback
         names = [name.rpartition(".")[2] for name in _EXCEPTION.findall(traceback)]
-        if not (is_in_application and names and names[-1] in _ORDINARY_ERRORS):
+        is_ordinary = is_in_application and names and names[-1] in _ORDINARY_ERRORS
+        if not (is_ordinary or _is_lost_task(site, traceback)):
             yield Problem(site.name, "traceback", traceback)

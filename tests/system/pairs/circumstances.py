@@ -235,6 +235,7 @@ async def restore(site: Site, engine: Engine) -> None:
 @event
 async def kill(site: Site, engine: Engine) -> None:
     """`kill -9` hits a worker, then the agent, and then every process. None of them loses data."""
+    site.books.declare(Loss.RUNNING_TASKS, now())
     async with site.reloading:
         failing = site.books.declare(Loss.REQUESTS, now())
         for role in ("worker", "agent"):
@@ -254,6 +255,7 @@ async def kill(site: Site, engine: Engine) -> None:
 @event
 async def pause(site: Site, engine: Engine) -> None:
     """The machine is suspended for longer than a lease, as by `docker pause` or for a snapshot."""
+    site.books.declare(Loss.RUNNING_TASKS, now())
     failing = site.books.declare(Loss.REQUESTS, now())
     site.signal_all(signal.SIGSTOP)
     await asyncio.sleep(18.0)

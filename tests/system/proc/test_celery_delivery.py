@@ -1,4 +1,4 @@
-"""A task runs again only where Celery would run it again. Most tests ask Celery itself, on Redis."""
+"""A task runs again only where Celery would run it again. The first tests ask Celery itself."""
 
 from __future__ import annotations
 

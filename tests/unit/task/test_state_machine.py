@@ -24,6 +24,7 @@ from microos.task._commands import (
     FinishAttempt,
     FunctionSpec,
     PauseWorker,
+    RecordCheckpoint,
     RecordStep,
     RegisterWorker,
     RescheduleTask,
@@ -427,8 +428,10 @@ def random_operation(rng: random.Random, driver: Driver) -> TaskOperation:
             attempt = workers.attempt(fence)
             assert attempt is not None
             sender = (id_of(attempt.key), attempt.function.name, fence)
-            if rng.random() < 0.3:
+            if (draw := rng.random()) < 0.3:
                 return RecordStep(*sender, id, 0.0, bytes(100))
+            if draw < 0.4:
+                return RecordCheckpoint(*sender, id)
             return AddCompensation(*sender, id, name, id, b"")
         case 0 | 1 | 2:
             after = tuple(map(TaskReference, rng.sample("abcdefgh", rng.choice([0, 0, 1, 2]))))

@@ -7,11 +7,13 @@
 Only the site's processes import this module. In the tests' own, every Django project would find it.
 """
 
+import time
 from typing import Any
 
-from celery import Celery, chord
+from celery import Celery, chord, signals
 
 import microos
+from tests.support.pairs.journal import saw
 
 app = Celery("invoices")
 app.conf.broker_url = app.conf.result_backend = "microos://"
@@ -23,6 +25,13 @@ billing = microos.Service("billing")
 def bill(order_id: str) -> None:
     body = invoice.s().set(task_id=f"invoice-{order_id}")
     chord([goods.s(order_id), postage.s(order_id)])(body)
+
+
+@signals.task_prerun.connect
+def note_run(task: Any, **_: Any) -> None:
+    # `bill` may run twice, and then sends an invoice's ID again. The tag belongs to one message.
+    tag = task.request.properties["delivery_tag"]
+    saw("celery runs", f"{task.name}[{task.request.id}]/{tag} {time.monotonic()}")
 
 
 @app.task(bind=True)
