@@ -494,6 +494,10 @@ SCHEDULES_MAX = 1000
 SERVICE_SCHEDULES_MAX = 200
 """How many of those schedules may belong to one service."""
 
+REPORTED_ENTRIES_MAX = 5000
+SCHEDULER_ENTRIES_MAX = 1000
+"""How many entries of Celery's schedulers the cluster stores, in all and for one of them."""
+
 CRON_EXPRESSION_LENGTH = 256
 CRON_MISSED_MAX = 1000
 """The number of missed ticks that are counted after one outage."""

@@ -68,6 +68,7 @@ class Eligibility:
         self._check_penalties: Mapping[str, int] = {}
         self._standings: dict[str, Standing] = {}
         """The standings that somebody has asked for, by service name."""
+        self._stand_ins: Mapping[str, Standing] | None = None
         self._callbacks: list[Callable[[], None]] = []
         self._split_callbacks: list[Callable[[], None]] = []
         catalog.on_change(self._on_instances_changed)
@@ -125,6 +126,11 @@ class Eligibility:
         self._check_penalties = dict.fromkeys(unknown, STARTING) | dict.fromkeys(critical, CRITICAL)
         self._update()
 
+    def stand_in(self, standings: Mapping[str, Standing]) -> None:
+        """Take the standings of another node's instances, as a task runner does."""
+        self._stand_ins = standings
+        self._update()
+
     def _on_instances_changed(self, service: str, _: object) -> None:
         if service in self._standings:  # The application may have announced other labels.
             self._update()
@@ -137,8 +143,11 @@ class Eligibility:
                 callback()
 
     def _evaluate(self, service: str) -> Standing:
+        worst = Standing(STARTING + CRITICAL + NO_SHARE)
+        if self._stand_ins is not None:
+            return self._stand_ins.get(service, worst)
         if self._splits is None:
-            return Standing(STARTING + CRITICAL + NO_SHARE)
+            return worst
         penalty = self._check_penalties.get(service, 0)
         return self._under_split(self._own_instance(service), penalty)
 

@@ -218,6 +218,23 @@ def _check_schedules(snapshot: ClusterSnapshot) -> Iterator[Finding]:
             continue
 
         late = snapshot.tasks.now - each.next_tick
+        if each.scheduler:
+            # Only a scheduler knows when its entries are due, so we go by its own reports.
+            if each.name == each.scheduler and late > OVERDUE_TIME:
+                silence = snapshot.tasks.now - each.last_tick
+                yield Finding(
+                    check="schedule_overdue",
+                    level="warning",
+                    kind="task",
+                    subject=each.name,
+                    problem=f"the scheduler {each.name} has been stopped for {silence:.0f} s, so "
+                    "none of its entries run",
+                    advice="`sync.leader_task_ended` in `microos logs --level warning` gives the "
+                    "reason",
+                    since=each.next_tick,
+                )
+            continue
+
         if late > OVERDUE_TIME:
             yield Finding(
                 check="schedule_overdue",

@@ -40,7 +40,7 @@ class ElectionCandidate:
         """When each node was last seen as the leader or as the best waiter, by name."""
         self._on_review: Callable[[], None] | None = None
         self._cancel_timer: Callable[[], None] = do_nothing
-        eligibility.on_change(self._review)
+        eligibility.on_change(self.review)
 
     @property
     def rank(self) -> int:
@@ -66,18 +66,19 @@ class ElectionCandidate:
         """Within the block, call `callback` whenever `rank` or `is_outranked` may have changed."""
         self._on_review = callback
         try:
-            self._review()
+            self.review()
             yield
         finally:
             self._on_review = None
             self._cancel_timer()
 
-    def _review(self) -> None:
+    def review(self) -> None:
+        """Have the current campaign, if any, look at its position again."""
         if self._on_review is None:
             return
         self._cancel_timer()
         if self.rank:  # Nobody can outrank a normal instance, so it needn't poll.
-            self._cancel_timer = self._clock.call_at(next_second(self._clock.now()), self._review)
+            self._cancel_timer = self._clock.call_at(next_second(self._clock.now()), self.review)
         self._on_review()
 
     def note_rivals(self) -> None:

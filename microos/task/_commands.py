@@ -309,6 +309,34 @@ class AdvanceSchedule(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """See `TaskTableState.keeps_failures`."""
 
 
+# What an application's own scheduler, such as Celery's, reports (`_schedules.py`).
+
+REPORT_SIZE = 200
+
+
+class ReportedEntry(msgspec.Struct, frozen=True, array_like=True):
+    """One of a scheduler's entries. See `ScheduleStatus` for the fields."""
+
+    name: TaskName
+    expression: _CronText
+    timezone: _CronText
+    last_tick: UnixTime
+    next_tick: UnixTime
+    function: _Label = ""
+    last_run: Annotated[str, msgspec.Meta(max_length=limits.TASK_ID_LENGTH)] = ""
+    missed: Number = 0
+
+
+class ReportEntries(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Store some of a scheduler's entries, and remove other schedules of its service."""
+
+    scheduler: TaskName
+    entries: Annotated[tuple[ReportedEntry, ...], msgspec.Meta(max_length=REPORT_SIZE)]
+    removed: Annotated[tuple[TaskName, ...], msgspec.Meta(max_length=REPORT_SIZE)] = ()
+    keeps_failures: bool = True
+    """See `TaskTableState.keeps_failures`."""
+
+
 # What the leader decides.
 
 
@@ -348,7 +376,9 @@ class SettleDelayedEvents(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The keys of the events that were rejected, and when to try again."""
 
 
-Command = TaskBatch | AdvanceTasks | AdvanceSchedule | SettleDelayedEvents | ExpireTasks
+Command = (
+    TaskBatch | AdvanceTasks | AdvanceSchedule | ReportEntries | SettleDelayedEvents | ExpireTasks
+)
 
 Verdict = Literal[
     "done",

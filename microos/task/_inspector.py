@@ -26,6 +26,7 @@ from microos.discovery._eligibility import STARTING
 from microos.errors import NoQuorumError
 from microos.sync._messages import LEADERS
 from microos.sync._state_machine import LockStateMachine
+from microos.task._commands import REPORT_SIZE, ReportedEntry, ReportEntries
 from microos.task._placement import Placement
 from microos.task._record import (
     Number,
@@ -38,7 +39,8 @@ from microos.task._record import (
     service_of,
     task_key,
 )
-from microos.task._schedules import ScheduleRecord
+from microos.task._schedules import SCHEDULER_LABEL, ScheduleRecord
+from microos.task._state_machine import TaskStateMachine
 from microos.task._store import TaskStore
 from microos.task._summary import ScheduleStatus, TaskCounts
 from microos.task._table import keys_until
@@ -53,6 +55,8 @@ SELECTED_MAX = 20_000
 """The number of tasks in one response to `SelectTasks`, which fit even with the longest IDs."""
 
 LISTED_ERROR_LENGTH = 200
+
+RETRIES_FOLLOWED = 100
 
 POSTPONED_HORIZON = 10.0
 """Seconds within which the leader retries every delayed event that it has postponed."""
@@ -183,6 +187,23 @@ class TaskInspector:
         return await self._queries.query(
             ReadSchedule(name), deadline, prefer=self.kernel.log.leader
         )
+
+    async def report_entries(
+        self, scheduler: str, entries: list[ReportedEntry], removed: list[str], timeout: float
+    ) -> bool:
+        """Store a scheduler's entries, then remove some, and return whether all had room."""
+        commands = [
+            ReportEntries(scheduler, tuple(entries[start : start + REPORT_SIZE]))
+            for start in range(0, len(entries), REPORT_SIZE)
+        ] + [
+            ReportEntries(scheduler, (), tuple(removed[start : start + REPORT_SIZE]))
+            for start in range(0, len(removed), REPORT_SIZE)
+        ]
+        has_room = True
+        for command in commands:
+            result = await self.kernel.log.execute(TaskStateMachine, command, timeout=timeout)
+            has_room = has_room and "full" not in result.verdicts
+        return has_room
 
     async def is_known(self, name: str, timeout: float) -> bool:
         """Return whether a worker declares a function, or any of its tasks are stored."""
@@ -466,15 +487,21 @@ class TaskInspector:
         # Every instance that declares the schedule stands for election, so it has a leader if one
         # of them is running.
         state: Literal["active", "stopped", "removed"]
-        instances = self._discovery.instances(service_of(name))
-        if self._locks.owner(LEADERS, name) is not None:
+        instances = self._discovery.instances(service_of(stored.scheduler or name))
+        if self._locks.owner(LEADERS, stored.scheduler or name) is not None:
             state = "active"
+        elif stored.scheduler:
+            # One that keeps crashing mostly has no leader, and must still count as overdue.
+            declared = (each.labels.get(SCHEDULER_LABEL) for each in instances)
+            state = "active" if stored.scheduler in declared else "stopped"
         elif any(not (each.is_registered or each.cluster) for each in instances):
             state = "removed"  # The service is running, but its code no longer has this schedule.
         else:
             state = "stopped"
 
-        run = self._state_machine.tasks.recall(task_key(name, stored.last_run))
+        function = stored.function if stored.scheduler else name
+        last_run = self._latest_retry(stored) if stored.function else stored.last_run
+        run = self._state_machine.tasks.recall(task_key(function or name, last_run))
         return ScheduleStatus(
             name=name,
             expression=stored.spec.expression,
@@ -482,11 +509,26 @@ class TaskInspector:
             state=state,
             next_tick=stored.next_tick,
             last_tick=stored.cursor,
-            last_run=stored.last_run,
+            last_run=last_run,
             last_state=run.state if run else "",
             missed=stored.missed,
             overlapped=stored.overlapped,
+            function=run.name if run else function,
+            scheduler=stored.scheduler,
         )
+
+    def _latest_retry(self, entry: ScheduleRecord) -> str:
+        """Return the ID of the task that has the outcome of an entry's last run.
+
+        Celery retries a task by sending another, which we store as `ID:1`, `ID:2` and so on.
+        """
+        latest = entry.last_run
+        for number in range(1, RETRIES_FOLLOWED + 1):
+            id = f"{entry.last_run}:{number}"
+            if not self._state_machine.tasks.knows(task_key(entry.function, id)):
+                break
+            latest = id
+        return latest
 
 
 def _is_postponed(event: TaskRecord) -> bool:
@@ -510,7 +552,8 @@ def _metrics(summary: TaskReading) -> list[MetricFamily]:
     for schedule in summary.schedules:
         if schedule.state == "removed":
             continue  # Nobody will run it again, so it would be overdue until it is forgotten.
-        overdue.append(Sample((schedule.name,), max(0.0, summary.now - schedule.next_tick)))
+        if not (schedule.scheduler and schedule.function):  # An entry's next tick is an estimate.
+            overdue.append(Sample((schedule.name,), max(0.0, summary.now - schedule.next_tick)))
         skipped.append(Sample((schedule.name, "missed"), schedule.missed))
         skipped.append(Sample((schedule.name, "overlapped"), schedule.overlapped))
 

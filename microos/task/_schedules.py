@@ -7,6 +7,9 @@ may have different time zone databases, or none.
 
 Failures never stop the ticks. A run that is waiting for a retry lets later ones start, and unless
 the schedule allows overlap, its retry then waits for a gap between them.
+
+An application's own scheduler, such as Celery's, enqueues its tasks itself, and only *reports* its
+entries. It has a record too, which is named like its election and is due when its next report is.
 """
 
 from math import inf
@@ -14,7 +17,13 @@ from math import inf
 import msgspec
 
 from microos._base import limits
-from microos.task._commands import AdvanceSchedule, EnqueueTask, ScheduleSpec, Verdict
+from microos.task._commands import (
+    AdvanceSchedule,
+    EnqueueTask,
+    ReportEntries,
+    ScheduleSpec,
+    Verdict,
+)
 from microos.task._entry import CurrentEntry
 from microos.task._lifecycle import RELEASES_MAX, Lifecycle
 from microos.task._record import (
@@ -37,6 +46,9 @@ UNCLAIMED_DAYS_MAX = 30
 WAITING_RUNS_MAX = 10
 """How many runs that can't overlap may wait for a retry. More would leave no gap for new ticks."""
 
+SCHEDULER_LABEL = "scheduler"
+"""The label with which an instance names the scheduler that it declares."""
+
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     spec: ScheduleSpec
@@ -52,9 +64,15 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     unclaimed_days: Number = 0
     reviewed_at: UnixTime = 0.0
     """When `unclaimed_days` last grew."""
+    scheduler: str = ""
+    """The scheduler that reports this record, or empty for a cron schedule."""
+    function: str = ""
+    """The function that a scheduler's entry runs. A scheduler's own record has none."""
 
     @property
     def review_at(self) -> float:
+        if self.function:  # An entry is forgotten along with its scheduler.
+            return inf
         return max(self.next_tick, self.reviewed_at) + DAY
 
 
@@ -120,11 +138,33 @@ class Schedules:
             self._fail_oldest_retries(name)
         return "done"
 
+    def report(self, command: ReportEntries) -> Verdict:
+        """Store the entries for which there is room, and return `full` if that wasn't all."""
+        self._next_review = None
+        for name in command.removed:
+            self.records.pop(name, None)
+        verdict: Verdict = "done"
+        for entry in command.entries:
+            if entry.name not in self.records and len(self.records) >= limits.REPORTED_ENTRIES_MAX:
+                verdict = "full"
+                continue
+            self.records[entry.name] = ScheduleRecord(
+                ScheduleSpec(entry.expression, entry.timezone, "allow", 0.0),
+                entry.last_tick,
+                entry.next_tick,
+                entry.last_run,
+                entry.missed,
+                scheduler=command.scheduler,
+                function=entry.function,
+            )
+        return verdict
+
     def _has_room_for_schedule(self, name: str) -> bool:
         """Return whether both the cluster and the function's service may have another schedule."""
-        if len(self.records) >= limits.SCHEDULES_MAX:
+        names = [name for name, record in self.records.items() if not record.scheduler]
+        if len(names) >= limits.SCHEDULES_MAX:
             return False
-        siblings = [each for each in self.records if service_of(each) == service_of(name)]
+        siblings = [each for each in names if service_of(each) == service_of(name)]
         return len(siblings) < limits.SERVICE_SCHEDULES_MAX
 
     def _is_running(self, name: str, last_run: str) -> bool:
@@ -172,6 +212,10 @@ class Schedules:
                 schedule, unclaimed_days=days, reviewed_at=now
             )
             if days >= UNCLAIMED_DAYS_MAX:
+                del self.records[name]
+
+        for name, schedule in list(self.records.items()):
+            if schedule.scheduler and schedule.scheduler not in self.records:
                 del self.records[name]
 
     def remove_overdue(self, now: float) -> None:

@@ -57,6 +57,7 @@ from microos.task._commands import (
     RecordCheckpoint,
     RecordStep,
     RegisterWorker,
+    ReportEntries,
     RescheduleTask,
     SettleDelayedEvents,
     TaskBatch,
@@ -176,6 +177,8 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             case AdvanceSchedule():
                 self._entry.wall_time = command.cursor
                 verdicts = (self.schedules.advance(command),)
+            case ReportEntries():
+                verdicts = (self.schedules.report(command),)
             case AdvanceTasks():
                 self._entry.wall_time = command.now
                 self._advance(command)

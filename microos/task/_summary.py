@@ -57,7 +57,7 @@ class TasksChangedInBulk(msgspec.Struct):
 
 
 class ScheduleStatus(msgspec.Struct):
-    """A cron schedule and its progress."""
+    """A cron schedule, a Celery scheduler or one of its entries, and its progress."""
 
     name: str
     expression: str
@@ -65,7 +65,7 @@ class ScheduleStatus(msgspec.Struct):
     state: Literal["active", "stopped", "removed"]
     """`stopped` if the service is down, and `removed` if it runs without this schedule."""
     next_tick: float
-    """When the schedule is next due, as Unix time."""
+    """When the schedule is next due, as Unix time, or 0 if its scheduler can't tell."""
     last_tick: float
     """The Unix time up to which its ticks have been enqueued or skipped."""
     last_run: str
@@ -76,3 +76,7 @@ class ScheduleStatus(msgspec.Struct):
     """The number of ticks that were too late to run."""
     overlapped: int
     """The number of ticks that were skipped because an earlier run was queued or running."""
+    function: str = ""
+    """The function of its tasks, or an empty string for a scheduler itself."""
+    scheduler: str = ""
+    """The name of the scheduler that runs it, or an empty string for a cron schedule."""

@@ -556,7 +556,8 @@ async def bulk(
 
 def _next_tick(row: Any) -> str:
     # Without the zone, the reader would take this for a time in the schedule's own time zone.
-    return "" if row["state"] == "removed" else local_time(row["next_tick"], "%Y-%m-%d %H:%M:%S %Z")
+    is_unknown = row["state"] == "removed" or not row["next_tick"]
+    return "" if is_unknown else local_time(row["next_tick"], "%Y-%m-%d %H:%M:%S %Z")
 
 
 @operation(
@@ -570,10 +571,11 @@ def _next_tick(row: Any) -> str:
     ),
 )
 async def schedules(node: Node, *, timeout: float) -> list[ScheduleStatus]:
-    """List the cron schedules and when they are next due.
+    """List the cron schedules and Celery's periodic tasks, and when they are next due.
 
     A schedule is `stopped` while its service is down, and `removed` if the service runs without
-    it. Times are shown in your local time zone.
+    it. A Celery scheduler has a row too, which is due when it should next report. Times are
+    shown in your local time zone.
 
     Example:
         microos task schedules

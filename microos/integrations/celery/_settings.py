@@ -28,9 +28,9 @@ from microos.settings import Settings, TaskSettings
 UNSENT_SIGNALS = (
     *("celeryd_after_setup", "worker_before_create_process", "worker_ready", "heartbeat_sent"),
     *("worker_shutting_down", "worker_shutdown", "task_unknown", "task_rejected"),
-    *("beat_init", "beat_embedded_init"),
+    "beat_embedded_init",
 )
-"""The signals of processes that don't exist here: the worker's main process, and beat."""
+"""The signals of processes that don't exist here: the worker's main process, and its `--beat`."""
 
 POOL_SETTINGS = {
     "processes": "worker_concurrency",

@@ -63,7 +63,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             options = self.connection.client.transport_options
             priority = task_priority(properties["priority"], options)
             try:
-                for queue in self._queues_for(exchange, routing_key):
+                for queue in sorted(self._queues_for(exchange, routing_key)):
                     _warn_if_unknown(queue)
                     send(message, queue, priority)
             except Exception:
@@ -165,15 +165,17 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
         """Return whether this message is now stored under `id`."""
         tasks = node.tasks.with_options(id=GeneratedId(id), at=due, priority=priority)
         handle = tasks.enqueue(function, envelope, body)
-        if handle.created or id != plain_id:
+        if handle.created or id != first_id or tag == plain_id:  # A tick's tag is its ID.
             return True
         # It may be our own earlier try, whose acknowledgment was lost.
         stored = stored_message(node, id, name)
         return stored is not None and stored[0].get("properties", {}).get("delivery_tag") == tag
 
     plain_id, tag = str(headers["id"]), message["properties"]["delivery_tag"]
+    # Retries are numbered, so that the listing of schedules can find a tick's outcome.
+    first_id = f"{plain_id}:{headers['retries']}" if headers.get("retries") else plain_id
     with suppress(ConflictError):  # The ID belongs to another function.
-        if not headers.get("retries") and with_node(partial(enqueue, id=plain_id)):
+        if with_node(partial(enqueue, id=first_id)):
             return
     # An exchange may copy one message, and so its tag, to several queues.
     suffix = sha256(f"{tag}/{queue}".encode()).hexdigest()[:12]

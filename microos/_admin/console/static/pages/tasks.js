@@ -109,14 +109,22 @@ const stateOf = ({ state, has_declared_error, compensations_triggered, compensat
 `;
 
 const SCHEDULE_COLUMNS = [
-  ["Task", "", ({ name }) => link({ name }, name)],
-  ["Schedule", "mid", ({ expression, timezone }) => `${expression} (${timezone})`],
+  ["Task", "", (row) => (row.function ? link({ name: row.function }, row.name) : row.name)],
+  [
+    "Schedule",
+    "mid",
+    (row) => (row.timezone ? `${row.expression} (${row.timezone})` : row.expression),
+  ],
   ["State", "", stateOf],
-  ["Next tick", "nowrap", (row) => row.state !== "removed" && formatRelative(row.next_tick)],
+  [
+    "Next tick",
+    "nowrap",
+    (row) => row.state !== "removed" && row.next_tick > 0 && formatRelative(row.next_tick),
+  ],
   [
     "Last run",
     "mid",
-    (row) => row.last_state && link({ id: row.last_run, task: row.name }, row.last_state),
+    (row) => row.last_state && link({ id: row.last_run, task: row.function }, row.last_state),
   ],
   ["Missed", "n mid", (row) => formatNumber(row.missed)],
   ["Overlapped", "n mid", (row) => formatNumber(row.overlapped)],

@@ -1,0 +1,280 @@
+"""Reports a scheduler's entries to the cluster, which stores them beside its cron schedules.
+
+Those records serve three purposes. `microos task schedules` lists them, `doctor` notices when the
+reports stop, and a scheduler without a database of its own finds its last ticks in them.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from datetime import datetime
+from itertools import islice
+from math import inf
+from typing import Any, TypeVar
+from uuid import NAMESPACE_URL, uuid5
+
+from celery import schedules
+from msgspec.structs import replace
+
+from microos import blocking
+from microos._base import limits
+from microos._kernel.execution.portal.proxy import handle_of
+from microos._node.internals import features_of
+from microos.errors import RejectedError
+from microos.integrations.celery import _routing
+from microos.integrations.celery._cluster import logger
+from microos.integrations.celery._routing import DEFAULT_QUEUE, as_word, function_name, usable_name
+from microos.task._commands import ReportedEntry
+from microos.task._inspector import TaskInspector
+from microos.task._record import FINISHED, TIME_MAX
+from microos.task._summary import ScheduleStatus
+
+T = TypeVar("T")
+
+SERVICE = f"{_routing.SERVICE}.beat"
+
+SCHEDULER_PREFIX = "scheduler@"
+"""Precedes the application's name in that of its scheduler's election and record."""
+
+REPORT_INTERVAL = 30.0
+"""Seconds between two reports of a scheduler that has nothing to send."""
+
+RELOAD_INTERVAL = 2.0
+"""The fewest seconds between two readings of all entries, if they keep changing."""
+
+TIMEOUT = 10.0
+
+
+class Entries:
+    """What the cluster knows of one scheduler's entries. Only the scheduler's thread uses this."""
+
+    def __init__(self, app: Any, election: str) -> None:
+        self._app = app
+        self._election = election
+        self._prefix = f"{SERVICE}.{election.removeprefix(f'{SERVICE}.{SCHEDULER_PREFIX}')}"
+        self._own = ReportedEntry(election, "", "", 0.0, 0.0)
+        """The record of the scheduler itself, whose next tick is its next report."""
+        self._stored: dict[str, ReportedEntry] = {}
+        self._ticks: dict[str, ReportedEntry] = {}
+        """The entries that have ticked since the last report."""
+        self._translated: dict[str, ScheduleStatus] = {}
+        """The cron schedules as which format 6 and earlier stored entries, by name."""
+        self._clock_offset = 0.0
+        self._read_at = -inf
+        self._seen_schedule: object = None
+        self._has_warned = False
+
+    @property
+    def has_new_ticks(self) -> bool:
+        return bool(self._ticks)
+
+    def load(self, scheduler: str) -> None:
+        """Read what earlier terms have reported. `scheduler` is the name of its class."""
+        reading = _in_node(lambda inspector: inspector.summarize_all(TIMEOUT))
+        self._clock_offset = reading.now - time.time()
+        self._own = replace(self._own, expression=_text(scheduler))
+        for each in reading.schedules:
+            if each.scheduler == self._election:
+                self._stored[each.name] = ReportedEntry(
+                    *(each.name, each.expression, each.timezone, each.last_tick, each.next_tick),
+                    function=each.function,
+                    last_run=re.sub(r":\d+$", "", each.last_run),  # That would be a retry.
+                    missed=each.missed,
+                )
+            elif not each.scheduler and each.name.startswith(f"{SERVICE}."):
+                self._translated[each.name] = each
+        # `doctor` must hear even of a scheduler that has never managed to start.
+        if self._stored.pop(self._election, None) is None:
+            self._write([self._heartbeat()])
+
+    def restore(self, scheduler: Any) -> None:
+        """Give the entries the last ticks that the cluster knows, and store the new entries'."""
+        unsent = []
+        for entry in scheduler.schedule.values():
+            if stored := self._stored.get(self._name_of(entry)):
+                last_tick = stored.last_tick
+            elif cron := self._translated.get(_translated_name(entry)):
+                last_tick = _last_tick_of(cron, entry)
+                if _is_unsent(cron):
+                    unsent.append(cron)
+            else:
+                continue
+            entry.last_run_at = datetime.fromtimestamp(last_tick, entry.last_run_at.tzinfo)
+        self._report_all(scheduler)
+        for cron in unsent:  # No worker declares its function any more.
+            with suppress(RejectedError):
+                blocking.current_node().tasks.get(cron.last_run).cancel()
+
+    def tick_id(self, entry: Any) -> str:
+        """Return the ID for an entry's due task, which is the same until that tick is stored.
+
+        Neither part would do alone. A custom entry may never change its `last_run_at`, and a crash
+        can keep the previous ID from reaching the cluster.
+        """
+        name = self._name_of(entry)
+        previous = self._ticks.get(name) or self._stored.get(name)
+        last_run = previous.last_run if previous else ""
+        milliseconds = int(_timestamp(entry.last_run_at) * 1000)  # Some databases keep no more.
+        return str(uuid5(NAMESPACE_URL, f"{name}/{milliseconds}/{last_run}"))
+
+    def note_tick(self, entry: Any, id: str, has_failed: bool) -> None:
+        """Have the next report include a task that has been sent, or has failed to be."""
+        described = self._describe(entry)
+        self._ticks[described.name] = replace(
+            described,
+            last_run=str(id)[: limits.TASK_ID_LENGTH],
+            missed=described.missed + has_failed,
+        )
+
+    def report(self, scheduler: Any) -> None:
+        """Store the new ticks and, when it is time or they have been edited, all the entries."""
+        if self._ticks:
+            room = max(0, limits.SCHEDULER_ENTRIES_MAX - len(self._stored))
+            known = [each for each in self._ticks.values() if each.name in self._stored]
+            new = [each for each in self._ticks.values() if each.name not in self._stored]
+            self._write(known + new[:room])
+            self._ticks.clear()
+
+        # Celery's `tick` makes a new copy of the schedule whenever that has changed.
+        is_edited = getattr(scheduler, "old_schedulers", None) is not self._seen_schedule
+        if time.monotonic() >= self._read_at + (RELOAD_INTERVAL if is_edited else REPORT_INTERVAL):
+            self._report_all(scheduler)
+
+    def _report_all(self, scheduler: Any) -> None:
+        self._read_at = time.monotonic()
+        self._seen_schedule = getattr(scheduler, "old_schedulers", None)
+        entries = list(islice(_all_entries(scheduler), limits.SCHEDULER_ENTRIES_MAX))
+        current = {each.name: each for each in map(self._describe, entries)}
+        if gone := [name for name in self._stored if name not in current]:
+            self._write([], gone)
+        changed = [each for name, each in current.items() if each != self._stored.get(name)]
+        translated = [name for name in map(_translated_name, entries) if name in self._translated]
+        self._write([*changed, self._heartbeat()], translated)
+
+    def _heartbeat(self) -> ReportedEntry:
+        now = time.time() + self._clock_offset  # `doctor` compares it with the cluster's clock.
+        return replace(self._own, last_tick=now, next_tick=now + REPORT_INTERVAL)
+
+    def _write(self, entries: list[ReportedEntry], removed: Iterable[str] = ()) -> None:
+        names = list(removed)
+        has_room = _in_node(
+            lambda inspector: inspector.report_entries(self._election, entries, names, TIMEOUT)
+        )
+        self._stored |= {each.name: each for each in entries if each.name != self._election}
+        for name in names:
+            self._stored.pop(name, None)
+            self._translated.pop(name, None)
+        if not (has_room or self._has_warned):
+            self._has_warned = True
+            logger.warning(
+                "the cluster stores at most %d entries of schedulers, so some of %s's run without "
+                "being listed, and may miss or repeat a tick when their worker is replaced",
+                *(limits.REPORTED_ENTRIES_MAX, self._election),
+            )
+
+    def _name_of(self, entry: Any) -> str:
+        return usable_name(f"{self._prefix}.{entry.name}", SERVICE)
+
+    def _describe(self, entry: Any) -> ReportedEntry:
+        name = self._name_of(entry)
+        previous = self._ticks.get(name) or self._stored.get(name)
+        return ReportedEntry(
+            name,
+            _text(_expression_of(entry.schedule)),
+            _text(getattr(entry.schedule, "tz", None) or self._app.timezone),
+            last_tick=_timestamp(entry.last_run_at),
+            next_tick=_next_tick(entry.schedule, entry.last_run_at),
+            function=function_name(str(entry.task), DEFAULT_QUEUE),
+            last_run=previous.last_run if previous else "",
+            missed=previous.missed if previous else 0,
+        )
+
+
+def is_redbeat(scheduler: type) -> bool:
+    return _derives_from(scheduler, "redbeat.")
+
+
+def _derives_from(scheduler: type, package: str) -> bool:
+    return any(each.__module__.startswith(package) for each in scheduler.__mro__)
+
+
+def _all_entries(scheduler: Any) -> Iterable[Any]:
+    """Yield a scheduler's entries. Some only have those in `schedule` that are due soon."""
+    if _derives_from(type(scheduler), "django_celery_beat."):
+        for row in scheduler.Model.objects.enabled().order_by("pk")[: limits.SCHEDULER_ENTRIES_MAX]:
+            with suppress(ValueError, AttributeError):  # The scheduler skips such a row too.
+                yield scheduler.Entry(row, app=scheduler.app)
+    elif is_redbeat(type(scheduler)):
+        from redbeat.schedulers import get_redis
+
+        schedule_key = scheduler.app.redbeat_conf.schedule_key
+        for key in get_redis(scheduler.app).zrange(schedule_key, 0, limits.SCHEDULER_ENTRIES_MAX):
+            with suppress(KeyError):  # It has just been deleted.
+                if (entry := scheduler.Entry.from_key(key, app=scheduler.app)).enabled:
+                    yield entry
+    else:
+        yield from list((scheduler.schedule or {}).values())
+
+
+def _expression_of(schedule: Any) -> str:
+    if type(schedule) is schedules.schedule:
+        return f"every {schedule.run_every}"
+    # Celery keeps a crontab's fields as they were written, but only under private names.
+    fields = ("minute", "hour", "day_of_month", "month_of_year", "day_of_week")
+    written = [getattr(schedule, f"_orig_{field}", None) for field in fields]
+    if None not in written:
+        return " ".join(str(each).replace(" ", "") for each in written)
+    return repr(schedule).strip("<>")
+
+
+def _next_tick(schedule: Any, last_run_at: Any) -> float:
+    """Estimate when an entry is due, or return 0. Its `is_due` may have side effects."""
+    try:
+        remaining = schedule.remaining_estimate(last_run_at.astimezone(schedule.tz))
+        return min(float(round(time.time() + max(remaining.total_seconds(), 0.0))), TIME_MAX - 1)
+    except Exception:  # A custom schedule needn't know.
+        return 0.0
+
+
+def _timestamp(moment: object) -> float:
+    with suppress(OverflowError, OSError, ValueError):
+        if isinstance(moment, datetime):
+            return min(max(moment.timestamp(), 0.0), TIME_MAX - 1)
+    return 0.0
+
+
+def _text(value: object) -> str:
+    encoded = str(value).encode(errors="replace")
+    return encoded[: limits.CRON_EXPRESSION_LENGTH].decode(errors="ignore")
+
+
+def _translated_name(entry: Any) -> str:
+    return usable_name(f"{SERVICE}.{as_word(str(entry.name))}", SERVICE)
+
+
+def _is_unsent(cron: ScheduleStatus) -> bool:
+    """Return whether a cron schedule's last run, whose job was to send the task, is still to do."""
+    return bool(cron.last_state) and cron.last_state not in FINISHED
+
+
+def _last_tick_of(cron: ScheduleStatus, entry: Any) -> float:
+    """Return the `last_run_at` with which an entry is next due when its cron schedule was."""
+    due = cron.next_tick
+    if _is_unsent(cron) and (tick := re.search(r"@(\d{4}-[\d-]+T[\d:]+Z)", cron.last_run)):
+        due = datetime.fromisoformat(tick[1]).timestamp()
+    # Cron aligned intervals with the clock, so the first one could be shorter than the others.
+    interval = entry.schedule.seconds if type(entry.schedule) is schedules.schedule else 1.0
+    return float(min(cron.last_tick, due - interval))
+
+
+def _in_node(call: Callable[[TaskInspector], Coroutine[Any, Any, T]]) -> T:
+    features = features_of(handle_of(blocking.current_node()))
+    done = threading.Event()
+    request = features.kernel.tasks.portal.send(call(features.task_inspector), done.set)
+    done.wait()
+    result: T = request.result()
+    return result
