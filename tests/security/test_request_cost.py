@@ -344,6 +344,7 @@ def full_tables(log: Log, n: int) -> list[Any]:
         registrations.DeregisterOwner("", BY),
         auth.AddRule(BY, Rule("new.*", True)),
         schedule(NAME),
+        task.ReportEntries(NAME, (task.ReportedEntry(NAME, "", "", 0.0, 0.0),), ("n0000.job",)),
         group.JoinGroup("crowd", n, 0),
         group.LeaveGroup("crowd", 0),
         AcquireLock("", "shared", n, True, limit=1000),
