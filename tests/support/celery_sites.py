@@ -46,7 +46,7 @@ app = Celery("tasks", broker=os.environ["SITE_URL"], backend=os.environ["SITE_UR
 app.conf.worker_concurrency = int(os.environ.get("CONCURRENCY", 1))
 if os.environ["SITE_URL"].startswith("redis"):
     # A new worker restores what a killed one hadn't acknowledged, once it is this old.
-    app.conf.broker_transport_options = {"visibility_timeout": 1}
+    app.conf.broker_transport_options = {"visibility_timeout": 0.1}
 
 def note(*words):
     """Add a line to the journal, and return how many times it is there."""

@@ -37,7 +37,7 @@ from microos.integrations.celery._cluster import (
     with_node,
 )
 from microos.integrations.celery._priorities import task_priority
-from microos.integrations.celery._routing import configured_queues, function_name
+from microos.integrations.celery._routing import configured_queues, function_name, id_with_suffix
 from microos.integrations.celery._stored import keep_hidden_in_retry, stored_message
 from microos.task._submission import GeneratedId
 
@@ -178,8 +178,8 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
         if with_node(partial(enqueue, id=first_id)):
             return
     # An exchange may copy one message, and so its tag, to several queues.
-    suffix = sha256(f"{tag}/{queue}".encode()).hexdigest()[:12]
-    with_node(partial(enqueue, id=f"{plain_id}:{suffix}"))
+    suffix = sha256(f"{tag}/{queue}".encode()).hexdigest()
+    with_node(partial(enqueue, id=id_with_suffix(plain_id, suffix)))
 
 
 @cache  # Once is enough.
