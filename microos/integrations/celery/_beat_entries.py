@@ -104,7 +104,7 @@ class Entries:
             else:
                 continue
             entry.last_run_at = datetime.fromtimestamp(last_tick, entry.last_run_at.tzinfo)
-        self._report_all(scheduler)
+        self._store_all(list(scheduler.schedule.values()))
         for cron in unsent:  # No worker declares its function any more.
             with suppress(RejectedError):
                 blocking.current_node().tasks.get(cron.last_run).cancel()
@@ -147,13 +147,21 @@ class Entries:
     def _report_all(self, scheduler: Any) -> None:
         self._read_at = time.monotonic()
         self._seen_schedule = getattr(scheduler, "old_schedulers", None)
-        entries = list(islice(_all_entries(scheduler), limits.SCHEDULER_ENTRIES_MAX))
+        try:
+            entries = list(islice(_all_entries(scheduler), limits.SCHEDULER_ENTRIES_MAX))
+        except Exception as error:  # A scheduler may well keep ticking without its database.
+            logger.warning("cannot list the entries of %s: %r", self._election, error)
+        else:
+            self._store_all(entries)
+        self._write([self._heartbeat()])
+
+    def _store_all(self, entries: list[Any]) -> None:
         current = {each.name: each for each in map(self._describe, entries)}
         if gone := [name for name in self._stored if name not in current]:
             self._write([], gone)
         changed = [each for name, each in current.items() if each != self._stored.get(name)]
         translated = [name for name in map(_translated_name, entries) if name in self._translated]
-        self._write([*changed, self._heartbeat()], translated)
+        self._write(changed, translated)
 
     def _heartbeat(self) -> ReportedEntry:
         now = time.time() + self._clock_offset  # `doctor` compares it with the cluster's clock.
@@ -181,13 +189,14 @@ class Entries:
 
     def _describe(self, entry: Any) -> ReportedEntry:
         name = self._name_of(entry)
+        schedule = getattr(entry, "schedule", None)
         previous = self._ticks.get(name) or self._stored.get(name)
         return ReportedEntry(
             name,
-            _text(_expression_of(entry.schedule)),
-            _text(getattr(entry.schedule, "tz", None) or self._app.timezone),
+            _text(_expression_of(schedule)),
+            _text(getattr(schedule, "tz", None) or self._app.timezone),
             last_tick=_timestamp(entry.last_run_at),
-            next_tick=_next_tick(entry.schedule, entry.last_run_at),
+            next_tick=_next_tick(schedule, entry.last_run_at),
             function=function_name(str(entry.task), DEFAULT_QUEUE),
             last_run=previous.last_run if previous else "",
             missed=previous.missed if previous else 0,
@@ -228,7 +237,7 @@ def _expression_of(schedule: Any) -> str:
     written = [getattr(schedule, f"_orig_{field}", None) for field in fields]
     if None not in written:
         return " ".join(str(each).replace(" ", "") for each in written)
-    return repr(schedule).strip("<>")
+    return re.sub(r" object at 0x\w+", "", repr(schedule)).strip("<>")
 
 
 def _next_tick(schedule: Any, last_run_at: Any) -> float:
