@@ -139,7 +139,7 @@ cache_parameters = st.fixed_dictionaries(
 
 
 class ReferenceCache(locmem.LocMemCache):  # type: ignore[misc]
-    """Django's locmem backend, without three quirks that django-redis doesn't have."""
+    """Django's locmem backend, without four quirks that django-redis doesn't have."""
 
     def set(self, *arguments: Any, **options: Any) -> bool:
         super().set(*arguments, **options)

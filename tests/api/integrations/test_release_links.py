@@ -1,0 +1,171 @@
+"""A reload runs the release behind a symlink, or fails visibly, whoever has started the command."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from microos._base.process import platform
+from tests.api.integrations.test_dedicated_workers import DJANGO, RUN, SUPERVISED, Deployment
+from tests.api.integrations.test_dedicated_workers import site as site
+from tests.support.celery_sites import running_site
+from tests.support.environments import environment_with
+from tests.support.processes import TIMEOUT, eventually
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.linux("a fork server")]
+
+WSGI = "from django.core.wsgi import get_wsgi_application\napplication = get_wsgi_application()"
+
+MANAGE = "import django.core.management\ndjango.core.management.execute_from_command_line()"
+
+
+def start(site: Deployment, command: str) -> subprocess.Popen[bytes]:
+    process = site.start(command)
+    eventually(lambda: any(each.runner for each in site.processes("runner")), "it has started")
+    return process
+
+
+def reload(site: Deployment, process: subprocess.Popen[bytes]) -> None:
+    [old] = [each.runner for each in site.processes("runner") if each.runner]
+    process.send_signal(signal.SIGHUP)
+    eventually(lambda: process.poll() is not None or site.has_one_new_runner(old), "it reloads")
+    assert process.poll() is None
+
+
+def have_exited(pids: set[int]) -> bool:
+    return not any(map(platform.is_running, pids))
+
+
+def deploy_with_environment(site: Deployment, release: str) -> None:
+    """Deploy a release whose name only a library in its own virtual environment knows."""
+    site.deploy(release, "from library import RELEASE")
+    site.write({"manage.py": MANAGE})
+    original = environment_with("microos[cli,django]", "gunicorn").path
+    copy = site.root / release / "venv"
+    shutil.copytree(original, copy, symlinks=True)
+    script = copy / "bin/microos"
+    script.write_text(script.read_text().replace(str(original), str(copy)))
+    [packages] = copy.glob("lib/*/site-packages")
+    (packages / "library.py").write_text(f"RELEASE = {release!r}")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [f"env -u PWD {RUN}", f"env PWD=/ {DJANGO}", f"env PWD=$ROOT/one {SUPERVISED}"],
+    ids=["unset", "stale", "resolved"],
+)
+def test_a_reload_follows_current_without_pwd(command: str, site: Deployment) -> None:
+    worker = start(site, command)
+
+    for old, new in [("one", "two"), ("two", "three")]:
+        site.deploy(new)
+        shutil.rmtree(site.root / old)
+        reload(site, worker)
+
+        assert site.begin(new)["release"] == new
+        site.finish(new)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"$ROOT/current/venv/bin/{RUN}",
+        f"venv/bin/{SUPERVISED}",
+        "$ROOT/two/venv/bin/python $ROOT/two/manage.py microos_worker",
+    ],
+    ids=["run", "supervised", "django"],
+)
+def test_a_reload_moves_to_the_virtual_environment_of_the_release(
+    command: str, site: Deployment
+) -> None:
+    deploy_with_environment(site, "two")
+    worker = start(site, f"env -u PWD {command}")
+    site.variables["PATH"] = f"{site.path}/venv/bin:{site.variables['PATH']}"
+
+    for old, new in [("two", "three"), ("three", "four")]:
+        agents = {each.pid for each in site.processes("agent")}
+        deploy_with_environment(site, new)
+        reload(site, worker)
+
+        assert site.begin(new)["release"] == new
+        site.finish(new)
+        eventually(partial(have_exited, agents), "the agent has moved")
+        shutil.rmtree(site.root / old)
+
+
+@pytest.mark.parametrize("command", [RUN, SUPERVISED])
+def test_a_reload_without_a_symlink_stays_in_its_directory(command: str, site: Deployment) -> None:
+    site.path.unlink()
+    site.path = site.root / "one"
+    worker = start(site, f"env -u PWD {command}")
+
+    with (site.path / "mysite/tasks.py").open("a") as file:
+        file.write("RELEASE = 'edited'")
+    reload(site, worker)
+
+    assert site.begin("task")["release"] == "edited"
+
+
+@pytest.mark.parametrize("command", [DJANGO, RUN, SUPERVISED])
+def test_a_command_exits_if_it_cannot_tell_which_symlink_is_its_own(
+    command: str, site: Deployment
+) -> None:
+    (site.root / "staging").symlink_to("one")
+    worker = start(site, f"env -u PWD {command}")
+
+    site.deploy("two")
+    worker.send_signal(signal.SIGHUP)
+
+    assert worker.wait(TIMEOUT) == 1
+    assert f"cannot reload: {site.path} has moved" in site.log
+
+
+def test_supervised_workers_outlast_a_missing_release(site: Deployment) -> None:
+    supervisor = start(site, f"env -u PWD {SUPERVISED}")
+
+    site.deploy("two")
+    shutil.rmtree(site.root / "two")
+    supervisor.send_signal(signal.SIGHUP)
+    site.wait_for_log(f"cannot reload: {site.root / 'two'}")
+
+    site.deploy("three")
+    reload(site, supervisor)
+    assert site.begin("task")["release"] == "three"
+
+
+@pytest.mark.parametrize("options", ["", "--chdir $ROOT/current"])
+def test_a_web_server_that_stays_in_the_old_release_warns(options: str, site: Deployment) -> None:
+    site.write({"mysite/wsgi.py": WSGI})
+    server = start(site, f"env -u PWD gunicorn mysite.wsgi --bind {site.address} {options}")
+
+    site.deploy("two")
+    site.write({"mysite/wsgi.py": WSGI})
+    reload(site, server)
+
+    assert site.begin("task")["release"] == ("two" if options else "one")
+    assert ("node.old_release" in site.log) == (not options)
+
+
+@pytest.mark.parametrize("is_same", [True, False], ids=["moved", "unrelated"])
+def test_only_the_same_celery_application_is_told_that_it_has_left_its_data(
+    is_same: bool, tmp_path: Path
+) -> None:
+    def source(*names: str) -> str:
+        return "".join(f"@app.task\ndef {name}(): pass\n" for name in ("debug_task", *names))
+
+    names = ["ship", "new"] if is_same else ["edit"]
+    (tmp_path / "1").mkdir()
+    (tmp_path / "2").mkdir()
+    with (
+        running_site(tmp_path / "1", source("ship")) as first,
+        running_site(tmp_path / "2", source(*names)) as second,
+    ):
+        first.start_worker()
+        second.start_worker()
+
+        assert ("node.data_dir_changed" in second.log) == is_same
