@@ -71,7 +71,7 @@ from microos._node.node import Node
 from microos.log._forwarding import LogShipper, pack_exception
 from microos.log._handlers import appending_to_logs, resume_handlers, share_log_files
 from microos.log._levels import apply_overrides
-from microos.log._output import pause_logging
+from microos.log._output import pause_logging, resume_logging
 from microos.metrics._process import has_application_metrics
 from microos.service._host import traced_subscriber
 from microos.service._service import Service, tasks_of, unannounced_service
@@ -108,6 +108,7 @@ from microos.task._importability import MAIN_MODULES, resolve
 from microos.task._keeper import fork_under_keeper
 from microos.task._loaded_code import only_importing, require_unchanged
 from microos.task._main_thread import MainThread, flush_output
+from microos.task._worker_hooks import hooks_of
 from microos.trace._instrumentation import instrument
 
 AGENT_POLL_INTERVAL = 0.5
@@ -141,6 +142,8 @@ def run_fork_server(channel: int) -> NoReturn:
         loaded = load_application(application, node_for_lazy=give_up)
         pause_logging()
         obstacle = obstacle_to_forking(own_descriptors)
+        if not obstacle:
+            initialize_worker(loaded)
     except BaseException as error:  # This includes a `sys.exit` in the application's imports.
         parent.send(describe_failure(error))
         exit_now(1)
@@ -148,6 +151,18 @@ def run_fork_server(channel: int) -> NoReturn:
     if not obstacle:
         fork_children(parent.socket, loaded, application.name)
     exit_now(0)
+
+
+def initialize_worker(loaded: LoadedApplication) -> None:
+    """Let a framework set up what its children are to inherit, just before we fork.
+
+    That may well start a thread, for example to serve metrics. It is no obstacle to forking, since
+    the framework's own worker forks regardless, and each spawned child would start another.
+    """
+    if hooks := hooks_of(tasks_of(loaded.services)):
+        resume_logging()
+        hooks.on_init(has_children=True)
+        pause_logging()
 
 
 def fork_children(requests: socket.socket, loaded: LoadedApplication, name: str) -> None:
@@ -520,7 +535,7 @@ class _TaskProcess:
         identify(setup.parent_name, (services[0].name, services[0].version))
         span_recorder.recorders.append(recorder)
         deferred_node.append(self._node_for_task)
-        self._parent.send(ChildReady())
+        self._parent.send(ChildReady(os.getpid()))
 
     def _wait_for_node(self) -> Node:
         """Open the node if necessary. This is called in the application's threads."""
@@ -562,7 +577,7 @@ class _TaskProcess:
         if deferred_node:  # `_start_without_node` has added this recorder, and sent `ChildReady`.
             span_recorder.recorders.remove(self._telemetry.recorder)
         else:
-            self._parent.send(ChildReady())
+            self._parent.send(ChildReady(os.getpid()))
 
     async def _receive_all(self) -> None:
         """Handle the parent's messages, and stop the node once the last attempt has ended."""

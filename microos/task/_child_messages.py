@@ -118,6 +118,8 @@ class ForkServerLoaded(NamedTuple):
 class ChildReady(NamedTuple):
     """The child can take its first assignment."""
 
+    pid: int
+
 
 class ChildOpened(NamedTuple):
     node_id: str

@@ -29,6 +29,7 @@ from microos.task._context import TaskContext
 from microos.task._current import RETRY_DELAY_MAX, RetryLater, RunningAttempt, running_attempt
 from microos.task._loaded_code import remember_code
 from microos.task._record import check_task_name, has_json_arguments
+from microos.task._worker_hooks import WorkerHooks
 
 TaskExecutor = Literal["process", "thread"]
 
@@ -240,6 +241,8 @@ class TaskEndpoint(Endpoint):
     is_task = True
     expected_errors: tuple[type[Exception], ...] = ()
     """Like `raises`, but for a framework's tasks, whose exceptions needn't be microos errors."""
+    worker_hooks: WorkerHooks | None = None
+    """Set for the tasks of a framework that expects its worker to have a main process."""
     usage = "it is a task; use node.tasks.enqueue(...), whose handle gives you the result"
 
     def __init__(

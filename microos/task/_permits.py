@@ -39,6 +39,13 @@ class ProcessPermits:
         self._used = 0
         self._waiters: list[PermitRequest] = []
 
+    @property
+    def size(self) -> int:
+        return self._size
+
+    def waiting(self) -> list[Assignment]:
+        return [each.assignment for each in self._waiters]
+
     def resize(self, size: int) -> None:
         self._size = size
         self._grant()

@@ -117,6 +117,10 @@ class ProcessPool:
     ) -> _ProcessAttempt:
         return _ProcessAttempt(self, function, assignment, listener)
 
+    def latest_fences(self) -> dict[int, int]:
+        """Return the fencing number of each child's latest attempt, by process ID."""
+        return {child.pid: child.fence for child in self._children if child.pid}
+
     def acquire(self) -> _Child:
         """Return an idle child, or else one that is starting."""
         if self._idle:
@@ -247,6 +251,10 @@ class _Child:
         self._workers = kernel.runtime.workers
         self.is_ready = False
         """Whether the child has finished starting. This stays true after it has exited."""
+        self.pid = 0
+        """Its process ID, once it is ready."""
+        self.fence = 0
+        """The fencing number of its latest attempt."""
         self.node_id = ""
         """The ID of the child's node, or empty until it has opened one."""
         self.boots: tuple[BootId, ...] = ()
@@ -299,6 +307,7 @@ class _Child:
             await self._changed.park()
 
     async def start_attempt(self, assignment: Assignment, listener: AttemptListener) -> None:
+        self.fence = assignment.fence
         self.listener = listener
         self.own_limit = None
         self.has_returned = False
@@ -444,7 +453,8 @@ class _Child:
                 for duration in durations:
                     telemetry.metrics.by_name[HANDLER_DURATIONS].add_labeled(*duration)
                 await self._update_log_levels()
-            case ChildReady():
+            case ChildReady(pid):
+                self.pid = pid
                 self.is_ready = True
                 self.wake()
             case ChildPreparing(is_preparing):

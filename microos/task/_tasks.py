@@ -86,6 +86,7 @@ from microos.task._submission import (
     room_error,
 )
 from microos.task._summary import TasksChangedInBulk
+from microos.task._survey import TaskSurveyor
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -140,6 +141,7 @@ class Tasks(Handle):
         self._store = store
         self._results = results
         self._inspector = inspector
+        self._surveyor = TaskSurveyor(store, inspector)
 
     # A `ParamSpec` can't be combined with further keywords, so options need overloads of their own.
     @overload

@@ -14,6 +14,8 @@ tasks stay with it until its session ends, because moving them could run them tw
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
@@ -55,6 +57,7 @@ from microos.task._record import service_of
 from microos.task._reporter import OutcomeReport, OutcomeReporter
 from microos.task._store import TaskStore
 from microos.task._timer import RepeatedWarnings
+from microos.task._worker_hooks import HeldAttempt, WorkerSnapshot
 
 TIMEOUT = 5.0
 """Seconds to wait for a command to be committed."""
@@ -81,6 +84,8 @@ class ChildProcesses(Protocol):
     def attempt(
         self, function: BoundTask, assignment: Assignment, listener: AttemptListener
     ) -> Attempt: ...
+
+    def latest_fences(self) -> dict[int, int]: ...
 
 
 class _WorkerState:
@@ -145,12 +150,30 @@ class TaskWorker:
         """What `stand_in` was last given, if it has been called."""
         self._repeatable: OrderedSet[Attempt] = OrderedSet()
         """The running attempts whose tasks may start over."""
+        self._registered: list[str] = []
+        """The functions that the worker has offered to run."""
+        self._begun: dict[int, tuple[Assignment, float]] = {}
+        """The attempts that have their permits, with the Unix time since when, by fence."""
+        self._totals: Counter[str] = Counter()
         eligibility.on_change(self._on_standing_changed)
         self._leases.tasks_due.on_reached(self._interrupt_repeatable)
 
     @property
     def is_idle(self) -> bool:
         return not self._uncommitted_count
+
+    def snapshot(self) -> WorkerSnapshot:
+        fences = self._children.latest_fences() if self._children else {}
+        pids = {fence: pid for pid, fence in fences.items()}
+        attempts = [HeldAttempt(each, None, None) for each in self._permits.waiting()]
+        for fence, (assignment, started) in self._begun.items():
+            is_in_child = self._functions[assignment.name].uses_process
+            pid = pids.get(fence) if is_in_child else os.getpid()  # The child may be starting.
+            attempts.append(HeldAttempt(assignment, started if pid else None, pid))
+        concurrency = self._permits.size if self._children else self._kernel.settings.rpc.threads
+        return WorkerSnapshot(
+            self._registered, attempts, dict(self._totals), concurrency, [*fences]
+        )
 
     def stand_in(self, standings: dict[str, Standing]) -> None:
         """Take only the tasks of these services, with the standings of another node's instances."""
@@ -266,6 +289,7 @@ class TaskWorker:
             region=self._store.region,
         )
         await self._commit([request], state.session)
+        self._registered = [each.name for each in functions]
 
     async def _pause(self, state: _WorkerState) -> None:
         state.position = 0
@@ -378,9 +402,12 @@ class TaskWorker:
             elif assignment.expires is not None and self._clock.wall() >= assignment.expires:
                 end = AttemptEnd(AttemptOutcome("expired"))
             else:
+                self._begun[assignment.fence] = assignment, self._clock.wall()
+                self._totals[assignment.name] += 1
                 end = await attempt.run()
             is_quick = end.outcome.kind == "succeeded" and self._clock.now() < started_at + QUICK
         finally:
+            self._begun.pop(assignment.fence, None)
             if permit is not None and permit.is_granted:
                 self._permits.release()
             self._repeatable.discard(attempt)

@@ -19,12 +19,11 @@ from celery.app import trace
 from celery.exceptions import (
     SoftTimeLimitExceeded,
 )
-from celery.utils.nodenames import default_nodename
 
 from microos._base.python.internals import read_internal
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.membership.starvation import SUSPENSION_MIN
-from microos.integrations.celery._cluster import WorkerStandIn
+from microos.integrations.celery._worker import worker_of
 from microos.task._current import running_attempt
 from microos.task._main_thread import flush_output
 
@@ -103,11 +102,10 @@ def prepare_child(app: Any) -> None:
 
 
 def _initialize_process(app: Any) -> None:
-    """Prepare this process as Celery would a worker and then its child, with their signals."""
-    name = default_nodename(None)
-    worker = WorkerStandIn(app, name)
-    signals.celeryd_init.send(sender=name, instance=worker, conf=app.conf, options={})
-    trace.setup_worker_optimizations(app, name)
+    """Prepare this process as Celery would its child, with that child's signals."""
+    worker = worker_of(app)
+    worker.on_init(has_children=True)  # Only a spawned child hasn't inherited the effects of this.
+    trace.setup_worker_optimizations(app, worker.hostname)
 
     # Unlike Celery, we never replace the application's handlers or redirect its output.
     root = logging.getLogger()
@@ -122,7 +120,6 @@ def _initialize_process(app: Any) -> None:
             **options,
         )
 
-    signals.worker_init.send(sender=worker)
     # A task that waits for another would hold its child, and might wait forever for a free one.
     effect = "a task may wait for another's result"
     read_internal(_state, "_set_task_join_will_block", bool, project="Celery", effect=effect)(True)

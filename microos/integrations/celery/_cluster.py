@@ -15,6 +15,7 @@ from microos import blocking
 from microos._base.python.internals import read_internal
 from microos._base.timing.backoff import Backoff
 from microos._hosting.workers.siblings import SERVED
+from microos._kernel.execution.current_node import lazy_substitutes
 from microos.errors import SettingsError, UnavailableError, UncertainError
 from microos.integrations._buckets import run_with_node
 from microos.integrations._frameworks import default_to
@@ -31,15 +32,6 @@ RETENTION = 30 * 86400.0
 RETRY_BACKOFF = Backoff(0.1, 5.0)
 
 logger = logging.getLogger("microos.celery")
-
-
-@dataclass(frozen=True)
-class WorkerStandIn:
-    """The sender of `worker_init`, with the attributes that receivers usually read."""
-
-    app: Any
-    hostname: str
-    pool_cls: str = "prefork"
 
 
 def is_our_url(url: object) -> bool:
@@ -95,6 +87,10 @@ class FailedSends:
 failed_sends: ContextVar[FailedSends | None] = ContextVar("microos_failed_sends", default=None)
 
 
+is_starting_for_tasks = ContextVar("microos_starting_for_tasks", default=False)
+"""Whether a process that only runs tasks is sending `worker_init`, or one of its siblings."""
+
+
 def with_node(operation: Callable[[Any], T]) -> T:
     """Call `operation` with the node. In a task, repeat it for as long as the cluster is away.
 
@@ -102,6 +98,10 @@ def with_node(operation: Callable[[Any], T]) -> T:
     its effect. An error at that point would fail a task that has succeeded, or leave a chord
     waiting forever. The operation must therefore be safe to repeat.
     """
+    if is_starting_for_tasks.get():
+        # The task runner has yet to open its node, and a node for senders would take its place in
+        # the data directory. So we use the client that it lends to the application's imports.
+        return operation(next(iter(lazy_substitutes.values()))())
     default_to(_node_for_sender)
     failures = 0
     while True:

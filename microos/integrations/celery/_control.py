@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
+import time
 from typing import Any
 
 from celery.utils.functional import maybe_list
 from kombu import serialization
+from kombu.exceptions import OperationalError
+from kombu.matcher import match
 from kombu.utils.encoding import ensure_bytes
 
-from microos._endpoints.remote import remote
-from microos.errors import MicroosError
+from microos.errors import UnavailableError, UncertainError
 from microos.integrations.celery._cluster import URL, with_node
+from microos.integrations.celery._inspect import COMMANDS, inspect
 from microos.integrations.celery._revocations import revoke
 from microos.integrations.celery._routing import SERVICE
 
-_ping = remote(f"{SERVICE}.answer_ping", returns=str, idempotent=True)
+REPLY_TIMEOUT_MIN = 1.0
+"""Seconds that a worker has to reply. A shorter `timeout` wouldn't allow for connecting to it."""
 
 _thread = threading.local()
 """Holds the replies to a thread's latest command, which Celery collects in the same thread."""
@@ -28,10 +31,8 @@ def run_command(message: dict[str, Any]) -> None:
     # This process has only just encoded it, so we accept any serializer.
     command = serialization.loads(message["body"], content_type, encoding, accept=[content_type])
     arguments = command["arguments"]
-    if command["method"] == "ping":
-        wanted = command["destination"]
-        names = [name for name in _ping_workers() if not wanted or name in wanted]
-        replies = [{name: {"ok": "pong"}} for name in names]
+    if command["method"] in COMMANDS:
+        replies = [{name: reply} for name, reply in _inspect(command, message["headers"]).items()]
     elif command["method"] == "revoke":
         ids = [str(id) for id in maybe_list(arguments["task_id"])]
         revoke(ids, terminate=bool(arguments.get("terminate")))
@@ -39,7 +40,7 @@ def run_command(message: dict[str, Any]) -> None:
     else:
         raise NotImplementedError(
             f"{URL} doesn't support the remote command {command['method']!r}, only `revoke` and "
-            "`ping`; use `microos task`, the console or `node.tasks` instead"
+            f"`inspect`'s {', '.join(COMMANDS)}; use `microos task` or the console instead"
         )
 
     serializer = serialization.registry.type_to_name[content_type]
@@ -58,14 +59,17 @@ def take_reply() -> dict[str, Any] | None:
     return replies.pop() if replies else None
 
 
-def _ping_workers() -> set[str]:
-    """Return the names of the workers that respond. As in Celery, there is one per machine."""
+def _inspect(command: dict[str, Any], headers: dict[str, Any]) -> dict[str, Any]:
+    def is_wanted(name: str) -> bool:
+        if command["destination"]:
+            return name in command["destination"]
+        pattern, matcher = command.get("pattern"), command.get("matcher")
+        return not (pattern and matcher) or bool(match(name, pattern, matcher))
 
-    def ping(node: Any) -> set[str]:
-        names = set()
-        for instance in node.discovery.instances(SERVICE):
-            with suppress(MicroosError):
-                names.add(node.with_options(node=instance.node, timeout=1.0).call(_ping))
-        return names
-
-    return with_node(ping)
+    timeout = max(REPLY_TIMEOUT_MIN, (headers.get("expires") or 0) - time.time())
+    method, arguments = command["method"], command["arguments"]
+    try:
+        return with_node(lambda node: inspect(node, method, arguments, is_wanted, timeout))
+    except (UnavailableError, UncertainError) as error:
+        # kombu would repeat the command forever, and so hang a status page or a probe.
+        raise OperationalError(str(error)) from error

@@ -26,11 +26,11 @@ from microos.integrations.celery._routing import configured_queues
 from microos.settings import Settings, TaskSettings
 
 UNSENT_SIGNALS = (
-    *("celeryd_after_setup", "worker_before_create_process", "worker_ready", "heartbeat_sent"),
-    *("worker_shutting_down", "worker_shutdown", "task_unknown", "task_rejected"),
+    "worker_before_create_process",
+    *("task_unknown", "task_rejected"),
     "beat_embedded_init",
 )
-"""The signals of processes that don't exist here: the worker's main process, and its `--beat`."""
+"""The signals of what doesn't exist here: Celery's pool, its consumer, and `worker --beat`."""
 
 POOL_SETTINGS = {
     "processes": "worker_concurrency",

@@ -25,10 +25,9 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.integrations.celery import _control
+from microos.integrations.celery import _control, _queues
 from microos.integrations.celery._cluster import (
     URL,
-    WorkerStandIn,
     bridged_apps,
     failed_sends,
     is_our_url,
@@ -39,6 +38,7 @@ from microos.integrations.celery._cluster import (
 from microos.integrations.celery._priorities import task_priority
 from microos.integrations.celery._routing import configured_queues, function_name, id_with_suffix
 from microos.integrations.celery._stored import keep_hidden_in_retry, stored_message
+from microos.integrations.celery._worker import WorkerStandIn
 from microos.task._submission import GeneratedId
 
 BEAT = "celery.apps.beat"
@@ -111,13 +111,15 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         raise Empty
 
     def _purge(self, queue: str) -> int:
-        if not queue.endswith(".pidbox"):
-            raise NotImplementedError(f"{URL} can't purge a queue; use `microos task cancel`")
-        return 0
+        return 0 if queue.endswith(".pidbox") else _queues.purge(queue)
 
-    def _has_queue(self, queue: str, **_: Any) -> bool:
-        # This is the first step of asking for a queue's length, which would always be 0.
-        raise NotImplementedError(f"{URL} can't measure a queue; use `microos task list`")
+    def _size(self, queue: str) -> int:
+        return 0 if queue.endswith(".pidbox") else _queues.length_of(queue)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        if passive:  # Every queue exists, so an empty one has a length too.
+            return super().queue_declare(queue, passive=True, **options)
+        return _queues.DeclaredQueue(queue or f"amq.gen-{uuid4()}")
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]

@@ -1,0 +1,144 @@
+"""Collects the replies to `inspect`'s commands, from the workers and the stored messages.
+
+As in Celery, a worker is named after its machine. Ours have no `--hostname`, so the workers of one
+machine reply as one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+from typing import Any
+
+from celery import current_app
+from kombu.message import Message
+from kombu.serialization import prepare_accept_content
+from kombu.utils import json
+
+from microos.integrations.celery._cluster import bridged_apps
+from microos.integrations.celery._queues import survey
+from microos.integrations.celery._stored import stored_message
+
+COMMANDS = ("ping", "active", "scheduled", "reserved", "registered", "active_queues", "stats")
+
+ETA_PRIORITY = 6
+"""What `scheduled` reports for every task: its priority in the timer of Celery's worker."""
+
+READERS = 16
+"""How many messages we read at once."""
+
+_UNSTARTED = {"redelivered": False, "time_start": None, "acknowledged": False, "worker_pid": None}
+
+
+def inspect(
+    node: Any,
+    method: str,
+    arguments: dict[str, Any],
+    is_wanted: Callable[[str], bool],
+    timeout: float,
+) -> dict[str, Any]:
+    """Return the reply of each worker that is wanted, and that responds within `timeout`."""
+    surveyor = node.tasks._surveyor
+    found = survey(node)
+    question = json.dumps([method, arguments]).encode()
+    machines: dict[str, dict[str, Any]] = {}
+    for worker, answer in surveyor.ask(found.workers, question, timeout).items():
+        hostname, part = json.loads(answer)
+        if is_wanted(hostname):
+            machines.setdefault(hostname, {})[worker] = part
+
+    def reply(hostname: str, parts: dict[str, Any]) -> Any:
+        if method == "ping":
+            return {"ok": "pong"}
+        if method == "stats":
+            return _combined_stats(list(parts.values()))
+        if method == "scheduled":
+            # The tasks wait in the cluster. We list each once, under a worker that could run it.
+            names = [name for name, each in found.backlogs.items() if each.worker in parts]
+            selected = surveyor.select(names, "scheduled")
+            tasks = [{"id": id, "function": name} | _UNSTARTED for id, name in selected]
+            requests = _requests(node, hostname, tasks, safe=False)
+            return [{"eta": eta, "priority": ETA_PRIORITY, "request": r} for eta, r in requests]
+
+        items = [item for part in parts.values() for item in part]
+        if method == "registered":
+            return sorted(set(items))
+        if method == "active_queues":
+            return list({queue["name"]: queue for queue in items}.values())
+        safe = method == "active" and bool(arguments.get("safe"))  # `reserved` ignores it.
+        return [request for _, request in _requests(node, hostname, items, safe=safe)]
+
+    return {hostname: reply(hostname, parts) for hostname, parts in machines.items()}
+
+
+def _combined_stats(parts: list[dict[str, Any]]) -> dict[str, Any]:
+    """Add up the workers of a machine. What can't be added is the newest one's."""
+    pool = {
+        "max-concurrency": sum(each["pool"]["max-concurrency"] for each in parts),
+        "processes": [pid for each in parts for pid in each["pool"]["processes"]],
+    }
+    return parts[-1] | {
+        "total": dict(sum((Counter(each["total"]) for each in parts), Counter())),
+        "prefetch_count": sum(each["prefetch_count"] for each in parts),
+        "pool": parts[-1]["pool"] | pool,
+    }
+
+
+def _requests(
+    node: Any, hostname: str, tasks: list[dict[str, Any]], *, safe: bool
+) -> list[tuple[str | None, dict[str, Any]]]:
+    """Return each task's ETA, and what Celery's `Request.info` would say about it."""
+    node.tasks._surveyor.require_readable(sorted({task["function"] for task in tasks}))
+    context = copy_context()
+
+    def read(task: dict[str, Any]) -> tuple[dict[str, Any], bytes] | None:
+        return context.copy().run(stored_message, node, task["id"], task["function"])
+
+    executor = ThreadPoolExecutor(READERS)
+    try:
+        messages = list(executor.map(read, tasks))
+    finally:
+        executor.shutdown(cancel_futures=True)
+
+    app = next(iter(bridged_apps()), current_app)
+    accept = prepare_accept_content(app.conf.accept_content)
+    requests = []
+    for task, message in zip(tasks, messages, strict=True):
+        if message is None:  # It has been deleted in the meantime.
+            continue
+        envelope, body = message
+        headers, properties = envelope["headers"], envelope["properties"]
+        args, kwargs = headers.get("argsrepr", ""), headers.get("kwargsrepr", "")
+        # The descriptions also stand in for arguments that we may not load, or can't reply with.
+        with suppress(Exception):
+            if not safe:
+                payload = Message(
+                    body,
+                    content_type=envelope["content-type"],
+                    content_encoding=envelope["content-encoding"],
+                    headers=headers,
+                    accept=accept,
+                ).decode()
+                args, kwargs = json.loads(json.dumps(payload[:2]))
+        request = {
+            "id": headers["id"],
+            "name": headers.get("shadow") or headers["task"],
+            "args": args,
+            "kwargs": kwargs,
+            "type": headers["task"],
+            "hostname": hostname,
+            "time_start": task["time_start"],
+            "acknowledged": task["acknowledged"],
+            "delivery_info": {
+                "exchange": properties["delivery_info"].get("exchange"),
+                "routing_key": properties["delivery_info"].get("routing_key"),
+                "priority": properties.get("priority"),
+                "redelivered": properties["delivery_info"].get("redelivered", task["redelivered"]),
+            },
+            "worker_pid": task["worker_pid"],
+        }
+        requests.append((headers.get("eta"), request))
+    return requests

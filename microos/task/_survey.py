@@ -1,0 +1,106 @@
+"""Reads all unfinished tasks of a framework, and questions its workers, for its status commands.
+
+A summary or a listing stops at a limit, which suits a person. A program that asks Celery whether a
+task is scheduled already would draw the wrong conclusion, so nothing is left out here.
+"""
+
+from typing import Annotated
+
+import msgspec
+
+from microos._base import limits
+from microos._base.encoding.codec import Decoder
+from microos._kernel.consensus.ask_member.queries import MemberQuery
+from microos._kernel.execution.handle import Handle
+from microos.gossip.members import GossipMember
+from microos.task._inspector import NAMES_MAX, SelectTasks, TaskInspector
+from microos.task._record import FINISHED, TaskState
+from microos.task._store import TaskStore
+from microos.task._worker_hooks import ENDPOINT
+
+TIMEOUT = 5.0
+"""Seconds to wait for each response of a member."""
+
+
+class SurveyTasks(msgspec.Struct, frozen=True, array_like=True):
+    prefix: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)]
+
+
+class FunctionBacklog(msgspec.Struct, array_like=True):
+    counts: dict[TaskState, int]
+    worker: str
+    """The name of the oldest node that takes the function's tasks, or empty if none does."""
+
+
+class Survey(msgspec.Struct, frozen=True, array_like=True):
+    backlogs: dict[str, FunctionBacklog]
+    """For each function that has unfinished tasks."""
+    workers: list[str]
+    """The names of the nodes that take such tasks, or still run some, oldest first."""
+
+
+class TaskSurveyor(Handle):
+    """Each method raises as `MemberQuery.query` does."""
+
+    def __init__(self, store: TaskStore, inspector: TaskInspector) -> None:
+        self._kernel = kernel = store.kernel
+        self._clock = kernel.runtime.clock
+        self._state_machine = store.state_machine
+        self._inspector = inspector
+        self._queries: MemberQuery[SurveyTasks, Survey] = MemberQuery(
+            kernel.any_member,
+            "microos.task.survey",
+            Decoder(SurveyTasks),
+            Decoder(Survey),
+            self._respond,
+        )
+
+    async def survey(self, prefix: str) -> Survey:
+        """Describe the functions whose names have a prefix. See also `require_readable`."""
+        return await self._queries.query(SurveyTasks(prefix), self._clock.now() + TIMEOUT)
+
+    async def require_readable(self, names: list[str]) -> None:
+        """Raise `UnauthorizedError` unless the caller may read these functions' tasks."""
+        for name in names:
+            self._kernel.access.require("task.read", name)
+
+    async def select(self, names: list[str], state: TaskState) -> list[tuple[str, str]]:
+        """Return the ID and the function of each of these functions' tasks in one state."""
+        found: list[tuple[str, str]] = []
+        for start in range(0, len(names), NAMES_MAX):
+            request = SelectTasks(frozenset(names[start : start + NAMES_MAX]), (state,))
+            while (page := await self._inspector.read(request, TIMEOUT)).selected:
+                found += [(each.id, each.name) for each in page.selected]
+                after = page.selected[-1].serial
+                request = msgspec.structs.replace(request, after=after, until=page.last_serial)
+        return found
+
+    async def ask(self, workers: list[str], question: bytes, timeout: float) -> dict[str, bytes]:
+        """Return the answers of the workers that respond in time, in the order of `workers`."""
+        kernel = self._kernel
+
+        async def ask_one(member: GossipMember, deadline: float) -> bytes:
+            return (await kernel.calls.attempt(member.node_id, ENDPOINT, question, deadline)).body
+
+        nodes = {each.node_id for each in kernel.members.all() if each.name in workers}
+        answers, _ = await kernel.broadcaster.scatter_gather(ask_one, timeout, nodes)
+        return {name: answers[name] for name in workers if name in answers}
+
+    async def _respond(self, request: SurveyTasks) -> Survey:
+        table = self._state_machine.workers
+        workers = table.state.workers
+
+        backlogs: dict[str, FunctionBacklog] = {}
+        for (name, state), count in self._state_machine.tasks.counts.items():
+            if count and state not in FINISHED and name.startswith(request.prefix):
+                session = next(iter(table.schedulable.get(name, ())), None)
+                worker = "" if session is None else workers[session].spec.node_name
+                backlogs.setdefault(name, FunctionBacklog({}, worker)).counts[state] = count
+
+        names = []
+        for _, record in sorted(workers.items()):
+            functions = [each.function for each in record.attempts.values()]
+            functions += record.spec.functions
+            if any(each.name.startswith(request.prefix) for each in functions):
+                names.append(record.spec.node_name)
+        return Survey(backlogs, names)

@@ -1,0 +1,332 @@
+"""What a Celery application's status pages and probes see, compared with Celery's own worker."""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.celery_sites import Site, on_both, running_site
+from tests.support.environments import environment_with
+from tests.support.processes import TIMEOUT, eventually, free_port
+
+pytestmark = [pytest.mark.proc, pytest.mark.slow]
+
+TASKS = """
+import json
+from kombu import Queue
+
+app.conf.broker_transport_options = {}  # Redis mustn't deliver a scheduled task twice.
+app.conf.task_queues = [Queue("celery"), Queue("mail.out", routing_key="mail")]
+inspect = app.control.inspect(timeout=10, limit=1)
+
+@app.task(rate_limit="100/s")
+def hold(gate, **options):
+    note("started")
+    wait_for(gate)
+
+def length(queue):
+    with app.connection_for_read() as connection:
+        return connection.default_channel.queue_declare(queue, passive=True).message_count
+
+def show(value):
+    print(json.dumps(value))
+"""
+
+
+def shown(site: Site, code: str) -> Any:
+    return json.loads(site.script(code))
+
+
+def wait_for_ping(site: Site) -> None:
+    ping = "show(app.control.ping(limit=1))"
+    eventually(lambda: shown(site, ping), "the worker responds")
+
+
+def test_inspect_replies_as_celerys_worker_does(tmp_path: Path) -> None:
+    def scenario(site: Site) -> Any:
+        assert shown(site, "show(app.control.inspect(timeout=0.1).active())") is None
+        site.start_worker()
+        site.script("""
+            hold.apply_async(["later"], task_id="b", eta="2099-01-01T00:00:00+00:00", priority=3)
+            hold.apply_async(["gate"], {"x": [1]}, task_id="a", argsrepr="hidden", shadow="other")
+        """)
+        site.wait_noted("started")
+        seen = shown(
+            site,
+            """
+            (name,) = inspect.ping()
+            calls = "ping active scheduled reserved registered active_queues stats".split()
+            seen = {call: getattr(inspect, call)()[name] for call in calls}
+            seen["safe"] = inspect.active(safe=True)[name][0]["args"]
+            seen["rates"] = inspect.registered("rate_limit", "name")
+            seen["here"] = app.control.inspect([name], timeout=10).reserved()
+            seen["elsewhere"] = app.control.inspect(["celery@elsewhere"], timeout=0.1).stats()
+            assert abs(seen["active"][0].pop("time_start") - time.time()) < 100
+            assert [seen["active"][0].pop("worker_pid")] == seen["stats"]["pool"]["processes"]
+            show(seen)
+            """,
+        )
+        stats = seen.pop("stats")
+        pool = stats["pool"]
+        seen["stats"] = [sorted(stats), sorted(pool), sorted(stats["rusage"])]
+        seen["load"] = [sum(stats["total"].values()), pool["max-concurrency"]]
+        status, output = site.run("celery", "-A", "tasks", "status")
+        seen["status"] = [status, output.strip().rpartition("\n")[2]]
+        status, output = site.run("celery", "-A", "tasks", "inspect", "active")
+        seen["command"] = [status, "'id': 'a'" in output]
+        return seen
+
+    seen = on_both(tmp_path, TASKS, scenario)
+
+    assert [request["kwargs"] for request in seen["active"]] == [{"x": [1]}]
+    assert [entry["request"]["id"] for entry in seen["scheduled"]] == ["b"]
+    assert seen["status"] == [0, "1 node online."]
+
+
+def test_queues_are_measured_and_purged_as_on_redis(tmp_path: Path) -> None:
+    def scenario(site: Site) -> Any:
+        seen = shown(
+            site,
+            """
+            for _ in range(3):
+                hold.delay("never")
+            hold.apply_async(["never"], countdown=3600)
+            for name in ("tasks.hold", "long" * 100):
+                app.send_task(name, ["never"], queue="mail.out")
+            with app.connection_for_read() as connection:
+                channel = connection.default_channel
+                lengths = [length("celery"), length("mail.out"), channel._size("empty")]
+                lengths += [channel.queue_declare("celery")[1]]
+                lengths += [connection.SimpleQueue("mail.out").qsize()]
+                show([*lengths, channel.queue_purge("mail.out"), length("celery")])
+            """,
+        )
+        seen.append(site.run("celery", "-A", "tasks", "purge", "-f")[1].strip().split("\n")[-1])
+
+        site.start_worker()
+        site.script("hold.apply_async(['never'], countdown=3600); hold.delay('gate')")
+        site.wait_noted("started")
+        after = "show([app.control.purge(), [len(each) for each in inspect.scheduled().values()]])"
+        return [*seen, shown(site, after), site.journal()]
+
+    purged = "Purged 4 messages from 2 known task queues."
+    assert on_both(tmp_path, TASKS, scenario) == [
+        4,
+        2,
+        0,
+        4,
+        2,
+        2,
+        4,
+        purged,
+        [0, [1]],
+        ["started"],
+    ]
+
+
+def test_no_reply_stops_at_the_limit_of_a_listing(tmp_path: Path) -> None:
+    with running_site(tmp_path, TASKS) as site:
+        site.start_worker()
+        wait_for_ping(site)
+        counts = shown(
+            site,
+            """
+            for number in range(1010):  # A summary has 1,000 functions, and a search 500 tasks.
+                app.send_task(f"unknown.task{number}")
+            for number in range(510):
+                hold.apply_async(["never"], countdown=3600)
+            (scheduled,) = inspect.scheduled().values()
+            show([len(scheduled), length("celery"), app.control.purge(), length("celery")])
+            """,
+        )
+
+    assert counts == [510, 1010, 1010, 0]
+
+
+PROBES = """
+import threading
+
+prepared = []
+
+def record(name):
+    getattr(signals, name).connect(lambda **_: note(name), weak=False)
+
+for name in ("celeryd_init", "worker_init", "celeryd_after_setup", "worker_ready"):
+    record(name)
+for name in ("worker_shutting_down", "worker_shutdown"):
+    record(name)
+
+@signals.worker_init.connect
+def prepare(sender, **_):
+    prepared.append(sender.app.main)
+    threading.Thread(target=time.sleep, args=[3600], daemon=True).start()
+
+@signals.worker_ready.connect
+def on_ready(sender, **_):
+    (FOLDER / "ready").touch()
+    sender.app.send_task("tasks.greet")
+
+@signals.heartbeat_sent.connect
+def on_heartbeat(**_):
+    (FOLDER / "alive").touch()
+
+@signals.worker_shutdown.connect
+def on_shutdown(**_):
+    (FOLDER / "ready").unlink()
+    (FOLDER / "alive").unlink(missing_ok=True)
+
+@app.task(name="tasks.greet")
+def greet():
+    note("greeted", *prepared)
+
+@app.task(name="tasks.hold")
+def hold():
+    note("started")
+    wait_for("gate")
+    note("finished")
+"""
+
+STARTUP = ["celeryd_init", "worker_init", "celeryd_after_setup", "worker_ready", "greeted tasks"]
+
+
+def wait_for_heartbeat(site: Site) -> None:
+    (site.path / "alive").unlink(missing_ok=True)
+    eventually((site.path / "alive").exists, "there is a heartbeat")
+
+
+def test_the_workers_signals_are_sent_once_and_in_celerys_order(tmp_path: Path) -> None:
+    def scenario(site: Site) -> list[str]:
+        worker = site.start_worker()
+        site.wait_noted("greeted tasks")
+        site.script("greet.delay().get(30); hold.delay()")
+        site.wait_noted("started")
+        wait_for_heartbeat(site)
+        worker.terminate()
+        site.wait_noted("worker_shutting_down")
+        site.open_gate("gate")
+        worker.wait(TIMEOUT)
+        assert not (site.path / "ready").exists() and not (site.path / "alive").exists()
+        return site.journal()
+
+    journal = on_both(tmp_path, f"{PROBES}\napp.conf.worker_max_tasks_per_child = 1", scenario)
+
+    stop = ["worker_shutting_down", "finished", "worker_shutdown"]
+    assert journal == [*STARTUP, "greeted tasks", "started", *stop]
+
+
+def test_a_worker_with_threads_sends_the_signals_and_replies(tmp_path: Path) -> None:
+    with running_site(tmp_path, PROBES) as site:
+        worker = site.start_worker(MICROOS_TASK__EXECUTOR="thread")
+        site.wait_noted("greeted tasks")
+        stats = "print(*[each['total'] for each in app.control.inspect(limit=1).stats().values()])"
+        assert site.script(stats) == "{'tasks.greet': 1}"
+        site.stop(worker)
+
+        assert site.journal() == [*STARTUP, "worker_shutting_down", "worker_shutdown"]
+
+
+def test_receivers_that_block_or_raise_do_no_harm(tmp_path: Path) -> None:
+    source = """
+    signals.celeryd_init.connect(lambda **_: 1 / 0, weak=False)
+    signals.worker_init.connect(lambda **_: greet.delay(), weak=False)
+    signals.heartbeat_sent.connect(lambda **_: (note("beat"), sys.exit(1)), weak=False)
+    for each in (signals.worker_ready, signals.worker_shutdown):
+        each.connect(lambda **_: wait_for("never"), weak=False)
+
+    @app.task
+    def greet():
+        note("greeted")
+    """
+    with running_site(tmp_path, source) as site:
+        worker = site.start_worker()
+        site.wait_noted("beat", times=2)
+        site.script("greet.delay().get(30)")
+        site.stop(worker)
+
+        assert (worker.returncode, site.journal("greeted")) == (0, ["greeted"] * 2)
+        eventually(lambda: not site.pids(), "all processes have exited")
+
+
+SETTINGS = """
+import tasks
+
+SECRET_KEY = "secret"
+ALLOWED_HOSTS = ["*"]
+INSTALLED_APPS = ["microos.integrations.django"]
+"""
+
+HEALTH = """
+import django
+from health_check.exceptions import ServiceUnavailable
+
+django.setup()
+from health_check.contrib.celery import Ping
+
+try:
+    print(Ping(app, limit=1).run() or "healthy")
+except ServiceUnavailable as error:
+    print(error.message)
+"""
+
+
+def use_django(site: Site, *more: str) -> None:
+    (site.path / "settings.py").write_text(SETTINGS)
+    packages = ("microos[cli,celery]", "django", "gunicorn", *more)
+    python_path = site.environment["PYTHONPATH"]
+    site.environment |= environment_with(*packages).variables
+    site.environment |= {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": python_path}
+
+
+@pytest.mark.parametrize("host", ["microos run", "microos_worker", "gunicorn"])
+def test_probes_pass_across_a_reload(tmp_path: Path, host: str) -> None:
+    wsgi = "django.core.wsgi:get_wsgi_application()"
+    command = {
+        "microos run": "microos run tasks:app",
+        "microos_worker": "python -m django microos_worker",
+        "gunicorn": f"gunicorn --workers 2 --bind 127.0.0.1:{free_port()} {wsgi}",
+    }[host]
+    with running_site(tmp_path, PROBES) as site:
+        if host != "microos run":
+            use_django(site)
+        server = site.start(*command.split())
+        site.wait_noted("greeted tasks")
+        assert site.journal() == STARTUP
+        site.script("hold.delay()")
+        site.wait_noted("started")
+
+        # The new worker starts while the old one still has a task.
+        with (site.path / "tasks.py").open("a") as source:
+            source.write("# The next release.\n")
+        server.send_signal(signal.SIGHUP)
+        if host == "gunicorn":
+            site.wait_noted("celeryd_after_setup", times=2)
+            wait_for_heartbeat(site)
+        site.open_gate("gate")
+        site.wait_noted("greeted tasks", times=2)
+        site.wait_noted("worker_shutdown")
+        wait_for_heartbeat(site)
+        assert (site.path / "ready").exists()
+
+        site.stop(server)
+        site.wait_noted("worker_shutdown", times=2)
+        assert site.journal("worker_ready") == ["worker_ready"] * 2
+        eventually(lambda: not (site.path / "ready").exists(), "the worker isn't ready")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="django-health-check needs Python 3.14")
+def test_django_health_check_sees_workers_and_their_queues(tmp_path: Path) -> None:
+    with running_site(tmp_path, TASKS) as site:
+        use_django(site, "django-health-check")
+        assert site.script(HEALTH) == "Celery workers unavailable"
+
+        site.start("python", "-m", "django", "microos_worker", "--tasks", "celery")
+        wait_for_ping(site)
+        assert site.script(HEALTH) == "No worker for Celery task queue mail.out"
+
+        site.start("python", "-m", "django", "microos_worker", "--tasks", "mail.out")
+        eventually(lambda: site.script(HEALTH) == "healthy", "every queue has a worker")
