@@ -13,15 +13,14 @@ for several at once, because none replaces what a chord has stored since.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from microos.errors import LimitError, MicroosError, UnauthorizedError
+from microos.errors import LimitError, UnauthorizedError
 from microos.integrations.celery import _chords, _revocations
 from microos.integrations.celery._backend import Backend
-from microos.integrations.celery._child import is_child
 from microos.integrations.celery._chords import NOBODY, Chord, Head, Part, shape_of, starter_tag
 from microos.integrations.celery._cluster import bridged_apps, logger, with_node
 
@@ -30,14 +29,6 @@ IS_DONE = "\0is carried over"
 
 BATCH = 128
 """How many of the old keys are read at a time."""
-
-
-def carry_over_at_start() -> Iterator[None]:
-    """A lifespan hook, so that an idle worker doesn't leave the keys in memory."""
-    if not is_child():  # It may not have loaded the application yet.
-        with suppress(MicroosError):  # The first task tries again, and waits for the cluster.
-            carry_over()
-    yield
 
 
 @cache  # Once it has succeeded, a process needn't ask again.

@@ -6,6 +6,7 @@ import os
 import sys
 import time
 from collections import Counter
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -14,6 +15,7 @@ from celery.utils.nodenames import default_nodename
 from kombu.utils import json
 
 from microos._kernel.execution.current_node import lazy_substitutes
+from microos.integrations.celery._carry_over import carry_over
 from microos.integrations.celery._cluster import URL, is_starting_for_tasks, logger
 from microos.task._worker_hooks import WorkerSnapshot
 
@@ -68,6 +70,9 @@ class WorkerStandIn:
             django.disconnect()  # The children would share what a receiver has opened.
 
     def on_ready(self) -> None:
+        # An idle worker would otherwise leave the chords and revocations of format 6 in memory.
+        with suppress(Exception):  # The first task tries again, and reports the error.
+            carry_over()
         _send(signals.worker_ready, sender=self)
 
     def on_heartbeat(self) -> None:
