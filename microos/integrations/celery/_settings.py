@@ -20,6 +20,7 @@ from kombu.utils.imports import symbol_by_name
 
 from microos.errors import SettingsError
 from microos.integrations.celery import _known_settings as known
+from microos.integrations.celery._beat import ignored_schedules
 from microos.integrations.celery._cluster import URL, is_our_url, require_plain_url
 from microos.integrations.celery._priorities import WHICH_ORDER, has_chosen_order
 from microos.integrations.celery._routing import configured_queues
@@ -139,6 +140,7 @@ def ignored_settings(app: Any, settings: Settings) -> Iterator[str]:
 
     yield from _ignored_by_worker(app, settings)
     yield from _ignored_by_transport(app)
+    yield from ignored_schedules(app)
 
     if is_our_url(conf.result_backend):
         if conf.get("result_failure_expires") is not None:

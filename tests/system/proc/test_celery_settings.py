@@ -120,13 +120,26 @@ def test_the_log_has_no_arguments_and_no_successes(site: Site, executor: str) ->
         "    task.delay(token='s3cret').get(30, propagate=False)"
     )
 
-    eventually(lambda: site.log.count("raised unexpected") == 4, "the failures are logged")
+    eventually(lambda: site.log.count("] raised unexpected") == 4, "the failures are logged")
     _, stored = site.run("microos", "logs", "--json")
     for log in (site.log, stored):
         assert "out of stock" in log
         assert "Can't retry shop.tasks.give_up" in log
         assert "s3cret" not in log
         assert "succeeded in" not in log
+
+
+def test_a_retry_that_overtakes_its_predecessor_keeps_its_failure(site: Site) -> None:
+    configure(site)
+    site.worker()
+
+    state = site.script(
+        "app.backend.mark_as_failure('quick', ValueError())\n"
+        "app.backend.mark_as_retry('quick', ValueError())\n"
+        "print(app.AsyncResult('quick').state)"
+    )
+
+    assert state == "FAILURE"
 
 
 def test_a_level_on_celerys_logger_asks_for_successes(site: Site) -> None:
