@@ -17,6 +17,7 @@ from typing import Any
 from celery import _state, signals
 from celery.app import trace
 from celery.exceptions import (
+    Reject,
     SoftTimeLimitExceeded,
 )
 
@@ -82,6 +83,8 @@ def exiting_like_a_child() -> Iterator[None]:
     """
     try:
         yield
+    except Reject:
+        raise  # A hook has raised it, and Celery's pool passes it on to the request.
     except BaseException as error:
         if not isinstance(error, SystemExit):
             traceback.print_exc()  # Celery's tracer only lets through the likes of `MemoryError`.
