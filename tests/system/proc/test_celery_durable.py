@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from tests.support import previous_release
 from tests.support.celery_sites import Site, on_both, running_site
 from tests.support.processes import eventually
 from tests.support.servers.caches import running_cache
@@ -104,6 +107,11 @@ def cut_power(site: Site) -> None:
     data = site.path / "data"
     data.rename(site.path / "before")
     shutil.copytree(site.path / "before", data, ignore=shutil.ignore_patterns("*.sock"))
+
+
+def stop_everything(site: Site) -> None:
+    site.stop(site._started[-1])
+    eventually(lambda: not site.pids(), "the agent has saved the keys and exited")
 
 
 def restore_elsewhere(site: Site) -> None:
@@ -245,3 +253,37 @@ def test_a_chord_that_finds_no_room_fails_and_gives_its_room_back(site: Site) ->
 
     assert "ChordError" in error and "'microos.celery.chords' is full" in error
     assert site.journal() == ["ignores them"]
+
+
+@pytest.mark.parametrize("engine", [False, pytest.param(True, marks=pytest.mark.srv)])
+def test_those_of_the_previous_release_are_carried_over_once(
+    site: Site, tmp_path: Path, engine: bool
+) -> None:
+    old = previous_release.unpack("microos", tmp_path / "release")
+    new_path = site.environment["PYTHONPATH"]
+    site.environment["PYTHONPATH"] = f"{old.parent}{os.pathsep}{new_path}"
+    site.environment["MICROOS_KV__MEMORY"] = str(2 << 20)
+    with ExitStack() as stack:
+        if engine:
+            site.environment["MICROOS_KV__BACKEND"] = stack.enter_context(
+                running_cache("redis")
+            ).url
+        start_half(site)
+        filling = "fill(node.kv.bucket('celery.results', bytes)); print(microos.__file__)"
+        assert site.script(f"{FILL}\n{filling}").startswith(str(old))
+        stop_everything(site)
+
+        site.environment["PYTHONPATH"] = new_path
+        site.start_worker(MICROOS_TASK__ONLY="celery")
+        buckets = site.script(
+            f"{FILL}\nnode.kv.bucket('sessions').put('ann', 'x' * 1000); print(node.kv.buckets())"
+        )
+        assert buckets == "['celery.results', 'sessions']"
+        site.script(f"{FILL}\nnode.kv.bucket('celery.revoked').put('afterward', True)")
+        stop_everything(site)
+        site.start_worker(MICROOS_TASK__ONLY="celery")
+        site.script("echo.apply_async([0], task_id='afterward').get(30)")
+        site.environment.pop("MICROOS_KV__BACKEND", None)
+        restore_elsewhere(site)
+
+    assert outcome(site) == BODIES

@@ -1,0 +1,47 @@
+"""The platform's own durable buckets, on virtual time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from microos import LimitError, UnauthorizedError
+from microos._base import limits
+from tests.support.scenarios.clients import start_client
+from tests.support.simulator.scenario import Cluster, run_cluster
+
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
+BEAT, CHORDS = "microos.celery.beat", "microos.celery.chords"
+
+
+@pytest.mark.seeds(1)
+def test_they_survive_a_power_cut_and_each_has_its_own_quota(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        client = await start_client(cluster, 3)
+        beat = client.kv._internal_durable(BEAT, bytes)
+        chords: Any = client.kv._internal_durable(CHORDS, bytes)
+        for number in range(4):
+            await beat.put(str(number), bytes(1_000_000))
+        await chords.put_many(dict.fromkeys([b"a", b"a/1", b"a/\xff\xff", b"a0", b"b/1"], b""))
+
+        for number in range(3):
+            cluster.crash(number, silent=True)
+        await cluster.sleep(1.0)
+        for number in range(3):
+            cluster.restart(number)
+        await cluster.ready(60.0)
+
+        with pytest.raises(LimitError, match=f"{BEAT}' is full"):
+            await cluster[0].kv._internal_durable(BEAT, bytes).put("more", bytes(1_000_000))
+        await cluster[0].kv._internal_durable(CHORDS, bytes).put("b/2", bytes(1_000_000))
+        assert [await chords.count(prefix) for prefix in ("", "a/", "c")] == [6, 2, 0]
+        usage = await client.kv.durable_usage()
+        assert (usage.keys, usage.size, usage.buckets) == (0, 0, ())
+        with pytest.raises(UnauthorizedError):
+            await client.kv.bucket(CHORDS, durable=True).get("a")
+
+    assert limits.KV_INTERNAL_QUOTAS[BEAT] < 5_000_000
+    run_cluster(scenario, 3, seed=seed)
