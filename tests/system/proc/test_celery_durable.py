@@ -102,7 +102,7 @@ def command(site: Site, *arguments: str) -> str:
 
 
 def cut_power(site: Site) -> None:
-    """Kill the site. A copy of its directory isn't trusted with in-memory keys, as after a reboot."""
+    """Kill the site, and copy its directory, which loses the in-memory keys as a reboot does."""
     site.kill()
     data = site.path / "data"
     data.rename(site.path / "before")
@@ -215,7 +215,8 @@ def test_they_need_neither_the_engine_nor_the_applications_quota(site: Site) -> 
         site.start_worker(MICROOS_TASK__ONLY="celery")
         sizes = site.script(
             f"{FILL}\nfill(node.kv.bucket('stock', bytes, durable=True))\n"
-            "before = node.kv.durable_usage(); send_half(); print(node.kv.durable_usage() == before)"
+            "before = node.kv.durable_usage(); send_half()\n"
+            "print(node.kv.durable_usage() == before)"
         )
         assert sizes == "True"
         site.kill()

@@ -44,4 +44,4 @@ def test_they_survive_a_power_cut_and_each_has_its_own_quota(seed: int) -> None:
             await client.kv.bucket(CHORDS, durable=True).get("a")
 
     assert limits.KV_INTERNAL_QUOTAS[BEAT] < 5_000_000
-    run_cluster(scenario, 3, seed=seed)
+    run_cluster(scenario, 4, seed=seed, first=3)
