@@ -150,8 +150,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     # Chords.
 
     def _chord(self, group: str) -> Chord:
-        asked = getattr(self, "chord_expires", None)  # Celery 5.5 lacks it.
-        return Chord(group, max(self.expires or 0, asked or 0))
+        return Chord(group, self.expires or 0)
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         """Store the shape of a nested header, because its body gets lists within a list."""

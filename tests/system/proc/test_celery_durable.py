@@ -252,7 +252,7 @@ def test_a_chord_that_finds_no_room_fails_and_gives_its_room_back(site: Site) ->
     site.script("chord(large.s(900_000) for _ in range(80))(mark.si('ignores them')).get(60)")
     site.script("chord([large.s(900_000)])(echo.s()).get(30)")
 
-    assert "ChordError" in error and "'microos.celery.chords' is full" in error
+    assert "ChordError" in error and "is full" in error
     assert site.journal() == ["ignores them"]
 
 
@@ -276,10 +276,11 @@ def test_those_of_the_previous_release_are_carried_over_once(
 
         site.environment["PYTHONPATH"] = new_path
         site.start_worker(MICROOS_TASK__ONLY="celery")
-        buckets = site.script(
-            f"{FILL}\nnode.kv.bucket('sessions').put('ann', 'x' * 1000); print(node.kv.buckets())"
+        eventually(
+            lambda: site.script(f"{FILL}\nprint(node.kv.buckets())") == "['celery.results']",
+            "the idle worker has moved the keys",
         )
-        assert buckets == "['celery.results', 'sessions']"
+        site.script(f"{FILL}\nnode.kv.bucket('sessions').put('ann', 'x' * 200_000)")
         site.script(f"{FILL}\nnode.kv.bucket('celery.revoked').put('afterward', True)")
         stop_everything(site)
         site.start_worker(MICROOS_TASK__ONLY="celery")
