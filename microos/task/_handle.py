@@ -293,7 +293,6 @@ class TaskHandle(Handle, Generic[R]):
         return await self._submit("reschedule", request, timeout)
 
     async def _celery_message(self) -> CeleryMessage | None:
-        """Return the whole message that `details` only describes, for the bridge to Celery."""
         task = (await self._find(self._clock.now() + TIMEOUT, wants_record=True)).record
         assert task is not None
         return celery_message(task.name, _arguments_by_name(without_marker(task.payload)))
@@ -470,6 +469,12 @@ class TaskHandle(Handle, Generic[R]):
             )
         self._is_known = True
         return found
+
+
+def read_celery_message(blocking_handle: Any) -> CeleryMessage | None:
+    """Return the whole message that `details` only describes. Raises as that method does."""
+    message: CeleryMessage | None = blocking_handle._celery_message()
+    return message
 
 
 def _forbidden_error(action: str, id: str) -> ConflictError:

@@ -16,12 +16,13 @@ from celery.exceptions import MaxRetriesExceededError
 
 from microos._endpoints.remote import remote
 from microos.errors import RejectedError
+from microos.task._handle import read_celery_message
 
 
 def stored_message(node: Any, id: str, function: str) -> tuple[dict[str, Any], bytes] | None:
     """Return the envelope and the body of a task, or None if it is gone or we may not read it."""
     with suppress(RejectedError):
-        if message := node.tasks.get(id, remote(function, returns=Any))._celery_message():
+        if message := read_celery_message(node.tasks.get(id, remote(function, returns=Any))):
             envelope, body = message
             return envelope, b64decode(body) if isinstance(body, str) else body
     return None
@@ -42,7 +43,10 @@ def keep_hidden_in_retry(headers: dict[str, Any]) -> None:
 
 
 def remove_arguments(error: BaseException) -> None:
-    """Cut the arguments from Celery's error for too many retries, if it has led to `error`."""
+    """Cut the arguments from Celery's error for too many retries, if it has led to `error`.
+
+    A task may catch that error and raise another, whose traceback then includes it.
+    """
     pending: list[BaseException | None] = [error]
     seen = set()
     while pending:

@@ -30,6 +30,13 @@ front = microos.Service("front")
 def charge(self, card, pin=None):
     raise self.retry(countdown=0)
 
+@app.task(bind=True, max_retries=0)
+def refund(self, card):
+    try:
+        raise self.retry()
+    except self.MaxRetriesExceededError:
+        raise ValueError("the bank is closed")
+
 @app.task(bind=True)
 def count(self, left):
     if left:
@@ -170,6 +177,13 @@ def test_hidden_arguments_stay_hidden_in_retries_and_their_error(shop: Shop) -> 
     for task in (first, retry):
         assert json.loads(task["arguments_json"]) == {"args": "card", "kwargs": ""}
         assert SECRET not in json.dumps(task)
+
+
+def test_hidden_arguments_stay_hidden_in_the_cause_of_an_error(shop: Shop) -> None:
+    task = shop.ended(shop.site.script(f"print(refund.apply_async([{SECRET!r}], argsrepr='card'))"))
+
+    assert "the bank is closed" in task["error"]
+    assert SECRET not in json.dumps(task)
 
 
 def test_a_retry_with_other_arguments_shows_those(shop: Shop) -> None:
