@@ -149,7 +149,9 @@ def test_a_time_limit_still_ends_a_task_during_the_wait(tmp_path: Path) -> None:
         site.stop(worker)
 
         site.start_worker()
-        error = site.script("print(type(app.AsyncResult('hung').get(20, propagate=False)).__name__)")
+        error = site.script(
+            "print(type(app.AsyncResult('hung').get(20, propagate=False)).__name__)"
+        )
         return error, site.journal()
 
     with running_site(tmp_path, TASKS) as site:
@@ -283,7 +285,11 @@ def test_the_next_server_takes_the_port_while_the_last_one_finishes_a_task(tmp_p
         site.script("charge.delay('bob').get(20)")
         site.open_gate("go")
 
-        return old.wait(TIMEOUT), site.script("print(app.AsyncResult('old').get(9))"), site.journal()
+        return (
+            old.wait(TIMEOUT),
+            site.script("print(app.AsyncResult('old').get(9))"),
+            site.journal(),
+        )
 
     port = free_port()
     journal = ["started ann", "started bob", "finished bob", "finished ann"]
