@@ -481,6 +481,24 @@ def test_schedules_are_limited_per_service_and_in_all(monkeypatch: pytest.Monkey
     assert verdicts == [("done",), ("full",), ("done",), ("full",)]
 
 
+def test_reported_entries_have_a_limit_of_their_own_and_go_with_their_scheduler(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "REPORTED_ENTRIES_MAX", 2)
+    monkeypatch.setattr(limits, "SCHEDULES_MAX", 1)
+    log = Log()
+    own = task.ReportedEntry("beat.own", "", "", 0.0, 0.0)
+    entries = [task.ReportedEntry(name, "", "", 0.0, 1e11, NAME) for name in ("beat.a", "beat.b")]
+
+    assert log.apply(task.ReportEntries(own.name, (own, *entries))).verdicts == ("full",)
+    assert log.apply(schedule(NAME)).verdicts == ("done",)
+    assert list(log.tasks.schedules.records) == ["beat.own", "beat.a", NAME]
+
+    for day in range(1, 31):
+        log.apply(task.AdvanceTasks(day * 86400.0, task.TaskLimits(), reviews_schedules=True))
+    assert list(log.tasks.schedules.records) == [NAME]
+
+
 @pytest.mark.sim
 @pytest.mark.slow
 def test_deferred_deletions_complete(monkeypatch: pytest.MonkeyPatch) -> None:

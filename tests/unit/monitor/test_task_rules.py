@@ -11,7 +11,9 @@ import trio
 import microos
 import microos.testing
 from microos import LimitError, Service, Settings
+from microos._node.internals import features_of
 from microos._node.node import Node
+from microos.task._commands import ReportedEntry
 from tests.support.log_events import is_logged
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.tasks import mailer, on_machine, send
@@ -200,3 +202,29 @@ def test_a_policy_hides_no_backlog_and_a_schedule_that_it_denies_is_reported() -
         assert "lock.write/reports.digest" in denials[0].fields["reason"]
 
     run_cluster(scenario, 2, first=0, settings=SETTINGS, services=on_machine(1, [reports]))
+
+
+@pytest.mark.slow
+def test_a_scheduler_is_reported_while_it_is_declared_but_silent() -> None:
+    name = "celery.beat.scheduler@shop"
+    beat = Service("celery.beat", labels={"scheduler": name})
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        inspector = features_of(cluster[0]).task_inspector
+
+        async def report() -> None:
+            now = (await inspector.summarize_all(5.0)).now
+            own = ReportedEntry(name, "Scheduler", "", now, now + 30)
+            entry = ReportedEntry("celery.beat.shop.a", "?", "UTC", 0.0, 0.0, "celery.shop.a")
+            assert await inspector.report_entries(name, [own, entry], [], 5.0)
+
+        await report()
+        await cluster.sleep(80.0)
+        assert await found(cluster[1]) == []
+        await cluster.sleep(15.0)
+        assert await found(cluster[1]) == [f"schedule_overdue {name}"]
+        await report()
+        assert await found(cluster[1]) == []
+
+    run_cluster(scenario, 3, services=lambda _: [beat])
