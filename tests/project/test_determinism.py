@@ -54,6 +54,7 @@ EXEMPT = {
     "_hosting/companions/companion.py": ("*", "a real process"),
     "_hosting/companions/dedicated.py": ("*", "a real process"),
     "_hosting/shared_directory.py": ("*", "real directories, once, before a node opens"),
+    "_hosting/deployment_checks.py": ("*", "real directories, once, before a node opens"),
     "_hosting/host.py": ("*", "the real clock, network and disk"),
     "_base/process/interpreter.py": ("*", "the real interpreter"),
     "_node/startup/interrupts.py": ("*", "real signals"),

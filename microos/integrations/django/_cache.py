@@ -164,14 +164,24 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         return None if milliseconds is None else ceil(milliseconds / 1000)
 
     def pttl(self, key: Any, version: int | None = None) -> int | None:
-        """Return what `ttl` does for `key` and `version`, but in milliseconds."""
+        """Return the same as `ttl`, but in milliseconds.
+
+        Args:
+            key: The key.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+        """
         with self._outage_policy():
             seconds = self._bucket.ttl(self._stored_key(key, version))
             return None if seconds == inf else ceil(seconds * 1000)
         return 0  # `IGNORE_EXCEPTIONS` has turned an outage into a miss.
 
     def persist(self, key: Any, version: int | None = None) -> bool:
-        """Remove the timeout of `key` in `version`, and return whether it had one."""
+        """Remove a key's timeout, and return whether it had one.
+
+        Args:
+            key: The key.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+        """
         return bool(self.pttl(key, version)) and self.touch(key, None, version)
 
     def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
@@ -185,17 +195,35 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
         return self.touch(key, to_seconds(timeout), version)
 
     def pexpire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
-        """Call `expire` for `key` and `version`, with a `timeout` in milliseconds."""
+        """Set a key's timeout, and return whether the key exists.
+
+        Args:
+            key: The key.
+            timeout: In milliseconds or as a `timedelta`.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+        """
         is_number = isinstance(timeout, (int, float))
         return self.expire(key, timeout / 1000 if is_number else timeout, version)
 
     def expire_at(self, key: Any, when: float | datetime, version: int | None = None) -> bool:
-        """Call `expire` for `key` and `version`. `when` is a Unix time or a `datetime`."""
+        """Set when a key expires, and return whether it exists.
+
+        Args:
+            key: The key.
+            when: A Unix time in seconds, or a `datetime`.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+        """
         unix_time = when.timestamp() if isinstance(when, datetime) else when
         return self.expire(key, unix_time - time.time(), version)
 
     def pexpire_at(self, key: Any, when: float | datetime, version: int | None = None) -> bool:
-        """Call `expire_at` for `key` and `version`, with `when` in milliseconds."""
+        """Set when a key expires, and return whether it exists.
+
+        Args:
+            key: The key.
+            when: A Unix time in milliseconds, or a `datetime`.
+            version: The version of the key. Defaults to the cache's `VERSION`.
+        """
         return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
 
     def lock(
@@ -335,7 +363,13 @@ class MicroosCache(BaseCache):  # type: ignore[misc]
     def iter_keys(
         self, search: str, itersize: int | None = None, *, version: int | None = None
     ) -> Iterator[str]:
-        """Iterate over the `keys` for `search` and `version`. `itersize` has no effect."""
+        """Return an iterator over the result of `keys`.
+
+        Args:
+            search: A pattern, as for `delete_pattern`.
+            itersize: Has no effect. Defaults to None.
+            version: The version of the keys. Defaults to the cache's `VERSION`.
+        """
         return iter(self.keys(search, version))
 
     def clear(self) -> None:
