@@ -124,6 +124,12 @@ async def enqueue(
     parse_endpoint(name)
     if not isinstance(arguments, list | dict | None):
         raise RejectedError("a task's arguments must be a JSON array or object")
+    if name.startswith("celery.beat.") and not allow_unknown:
+        raise RejectedError(
+            f"{name!r} names an entry of Celery's scheduler, which can't be enqueued; to run it "
+            "now, send its task with `delay` or `celery call`",
+            reason="unknown_endpoint",
+        )
     inspector = features_of(node).task_inspector
     if not allow_unknown and not await inspector.is_known(name, caller.timeout):
         raise RejectedError(

@@ -218,7 +218,7 @@ def _all_entries(scheduler: Any) -> Iterable[Any]:
             with suppress(ValueError, AttributeError):  # The scheduler skips such a row too.
                 yield scheduler.Entry(row, app=scheduler.app)
     elif is_redbeat(type(scheduler)):
-        from redbeat.schedulers import get_redis
+        from redbeat.schedulers import get_redis  # type: ignore[import-untyped]
 
         schedule_key = scheduler.app.redbeat_conf.schedule_key
         for key in get_redis(scheduler.app).zrange(schedule_key, 0, limits.SCHEDULER_ENTRIES_MAX):

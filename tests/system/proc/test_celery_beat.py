@@ -274,6 +274,9 @@ def test_the_cron_schedules_of_format_6_are_taken_over(new_site: NewSite) -> Non
         before["not_due"]["last_tick"], abs=1e-3
     )
     assert not site.journal("no ")
+    status, output = site.run("microos", "task", "enqueue", "celery.beat.was_due")
+    assert status != 0
+    assert "send its task" in output
 
 
 def test_sentry_monitors_the_entries(new_site: NewSite) -> None:
