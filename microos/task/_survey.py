@@ -4,7 +4,7 @@ A summary or a listing stops at a limit, which suits a person. A program that as
 task is scheduled already would draw the wrong conclusion, so nothing is left out here.
 """
 
-from typing import Annotated
+from typing import Annotated, Any, cast
 
 import msgspec
 
@@ -95,7 +95,8 @@ class TaskSurveyor(Handle):
             if count and state not in FINISHED and name.startswith(request.prefix):
                 session = next(iter(table.schedulable.get(name, ())), None)
                 worker = "" if session is None else workers[session].spec.node_name
-                backlogs.setdefault(name, FunctionBacklog({}, worker)).counts[state] = count
+                backlog = backlogs.setdefault(name, FunctionBacklog({}, worker))
+                backlog.counts[cast(TaskState, state)] = count
 
         names = []
         for _, record in sorted(workers.items()):
@@ -104,3 +105,8 @@ class TaskSurveyor(Handle):
             if any(each.name.startswith(request.prefix) for each in functions):
                 names.append(record.spec.node_name)
         return Survey(backlogs, names)
+
+
+def surveyor_of(node: Any) -> Any:
+    """Return a node's `TaskSurveyor`, with the same front end as that node."""
+    return node.tasks._surveyor

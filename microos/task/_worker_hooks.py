@@ -39,6 +39,7 @@ class HeldAttempt(NamedTuple):
     started: float | None
     """The Unix time, or None while it waits for a child."""
     pid: int | None
+    """The child that runs it, if any."""
 
 
 class WorkerSnapshot(NamedTuple):

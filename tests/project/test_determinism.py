@@ -173,6 +173,7 @@ EXEMPT = {
     "task/_loaded_code.py": ("*", "real files, which matter only to real children"),
     "task/_main_thread.py": ("*", "a real child process"),
     "task/_process_pool.py": ("*", "real child processes"),
+    "task/_worker_hooks.py": ("*", "only a real Celery application has hooks"),
     "testing/": ("*", "controls real processes and the simulator"),
 }
 

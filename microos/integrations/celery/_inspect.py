@@ -21,6 +21,7 @@ from kombu.utils import json
 from microos.integrations.celery._cluster import bridged_apps
 from microos.integrations.celery._queues import survey
 from microos.integrations.celery._stored import stored_message
+from microos.task._survey import surveyor_of
 
 COMMANDS = ("ping", "active", "scheduled", "reserved", "registered", "active_queues", "stats")
 
@@ -41,7 +42,7 @@ def inspect(
     timeout: float,
 ) -> dict[str, Any]:
     """Return the reply of each worker that is wanted, and that responds within `timeout`."""
-    surveyor = node.tasks._surveyor
+    surveyor = surveyor_of(node)
     found = survey(node)
     question = json.dumps([method, arguments]).encode()
     machines: dict[str, dict[str, Any]] = {}
@@ -91,7 +92,7 @@ def _requests(
     node: Any, hostname: str, tasks: list[dict[str, Any]], *, safe: bool
 ) -> list[tuple[str | None, dict[str, Any]]]:
     """Return each task's ETA, and what Celery's `Request.info` would say about it."""
-    node.tasks._surveyor.require_readable(sorted({task["function"] for task in tasks}))
+    surveyor_of(node).require_readable(sorted({task["function"] for task in tasks}))
     context = copy_context()
 
     def read(task: dict[str, Any]) -> tuple[dict[str, Any], bytes] | None:

@@ -15,13 +15,13 @@ from microos.integrations.celery._cluster import with_node
 from microos.integrations.celery._routing import DEFAULT_QUEUE, SERVICE, as_word, function_name
 from microos.integrations.celery._stored import stored_message
 from microos.task._record import TaskState
-from microos.task._survey import FunctionBacklog, Survey
+from microos.task._survey import FunctionBacklog, Survey, surveyor_of
 
 _DIGEST = re.compile(r"-[0-9a-f]{12}$")
 
 
 def survey(node: Any) -> Survey:
-    found: Survey = node.tasks._surveyor.survey(f"{SERVICE}.")
+    found: Survey = surveyor_of(node).survey(f"{SERVICE}.")
     return found
 
 
@@ -66,7 +66,7 @@ def _waiting(node: Any, queue: str) -> dict[tuple[str, TaskState], int]:
     """Count a queue's tasks, by function and state."""
     backlogs = survey(node).backlogs
     names = [name for name, each in backlogs.items() if _is_in(node, queue, name, each)]
-    node.tasks._surveyor.require_readable(names)
+    surveyor_of(node).require_readable(names)
     return {
         (name, state): count
         for name in names

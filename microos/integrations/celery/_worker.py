@@ -117,7 +117,7 @@ class WorkerStandIn:
                         "redelivered": assignment.attempt > 1,
                         "time_start": started,
                         "acknowledged": have_started and not task.acks_late,
-                        "worker_pid": pid,
+                        "worker_pid": (pid or os.getpid()) if have_started else None,
                     }
                 )
         return described
