@@ -37,7 +37,7 @@ def _filter_record(record: logging.LogRecord) -> bool:
     # the arguments into one of Celery's formats, such as `LOG_SUCCESS`, has asked for them.
     data = getattr(record, "data", None)
     if isinstance(data, dict):
-        for name in ("args", "kwargs"):
+        for name in ("args", "kwargs", "traceback"):  # The record has its traceback already.
             if f"%({name})" not in str(record.msg):
                 data.pop(name, None)
     return True

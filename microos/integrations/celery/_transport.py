@@ -175,7 +175,8 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
 
     plain_id, tag = str(headers["id"]), message["properties"]["delivery_tag"]
     # Retries are numbered, so that the listing of schedules can find a tick's outcome.
-    first_id = f"{plain_id}:{headers['retries']}" if headers.get("retries") else plain_id
+    retries = headers.get("retries")
+    first_id = id_with_suffix(plain_id, str(retries)) if retries else plain_id
     with suppress(ConflictError):  # The ID belongs to another function.
         if with_node(partial(enqueue, id=first_id)):
             return

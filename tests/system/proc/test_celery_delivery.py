@@ -108,7 +108,7 @@ def starts(site: Site) -> list[str]:
 
 @pytest.mark.srv
 def test_what_runs_again_after_its_child_has_died_or_timed_out(tmp_path: Path) -> None:
-    def scenario(site: Site) -> object:
+    def scenario(site: Site) -> tuple[list[str], list[str]]:
         site.start_worker(CONCURRENCY="2")
         site.script("""
             for task in (early, late, rejecting):
@@ -127,7 +127,7 @@ def test_what_runs_again_after_its_child_has_died_or_timed_out(tmp_path: Path) -
         """)
         return outcomes.split(), starts(site)
 
-    outcomes, started = on_both(tmp_path, TASKS, scenario)  # type: ignore[misc]
+    outcomes, started = on_both(tmp_path, TASKS, scenario)
 
     assert outcomes[:5] == [*["WorkerLostError"] * 2, "done", "TimeLimitExceeded", "ValueError"]
     assert len(started) == 10
