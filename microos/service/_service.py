@@ -940,6 +940,15 @@ def unannounced_service(
     return service
 
 
+def leader_tasks_of(services: Iterable[Service]) -> list[LeaderTask]:
+    return [task for service in services for task in service._leader_tasks.values()]
+
+
+def add_leader_task(service: Service, task: LeaderTask) -> None:
+    """Declare a leader task with options that `Service.leader_task` doesn't offer."""
+    service._leader_tasks[task.name] = task
+
+
 def tasks_of(services: Iterable[Service]) -> list[TaskEndpoint]:
     return [task for service in services for task in service._tasks]
 

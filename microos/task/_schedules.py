@@ -8,7 +8,7 @@ may have different time zone databases, or none.
 Failures never stop the ticks. A run that is waiting for a retry lets later ones start, and unless
 the schedule allows overlap, its retry then waits for a gap between them.
 
-An application's own scheduler, such as Celery's, enqueues its tasks itself, and only *reports* its
+An application's own scheduler, such as Celery's, enqueues its tasks itself, and only reports its
 entries. It has a record too, which is named like its election and is due when its next report is.
 """
 
