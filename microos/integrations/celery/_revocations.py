@@ -2,7 +2,7 @@
 
 Every task has to ask, and a read of the log takes a request to a voter, whereas one machine reads
 an in-memory key in place. So a busy process keeps a copy of the revoked IDs, and each task only
-reads one in-memory key, the *token*, which says whether that copy is still complete:
+reads one in-memory key, a token, which says whether that copy is still complete:
 
     revoke    store the revocation ─▶ delete the token ─▶ return
     copy      read the token, or store a random one ─▶ list the revocations
