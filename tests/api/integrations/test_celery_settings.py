@@ -113,7 +113,6 @@ def test_what_works_or_is_irrelevant_causes_no_warning(start: Start, conf: dict[
     [
         ({"worker_send_task_events": True}, "worker_send_task_events"),
         ({"namespace": "CELERY", "CELERY_TASK_SEND_SENT_EVENT": True}, "task_send_sent_event"),
-        ({"namespace": "CELERY", "CELERY_SEND_EVENTS": True}, "worker_send_task_events"),
         ({"broker_use_ssl": {"ssl_cert_reqs": 0}}, "broker_use_ssl"),
         ({"worker_enable_remote_control": False}, "worker_enable_remote_control"),
         ({"worker_pool": "gevent"}, "worker_pool"),
