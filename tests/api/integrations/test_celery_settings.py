@@ -117,7 +117,10 @@ def test_what_works_or_is_irrelevant_causes_no_warning(start: Start, conf: dict[
         ({"worker_enable_remote_control": False}, "worker_enable_remote_control"),
         ({"worker_pool": "gevent"}, "worker_pool"),
         ({"worker_max_tasks_per_child": 7}, "task.max_tasks_per_child"),
-        ({"task_time_limit": 1, "settings": Settings(task={"executor": "thread"})}, "time limits"),
+        (
+            {"task_time_limit": 1, "settings": Settings().replace(task={"executor": "thread"})},
+            "time limits",
+        ),
         ({"broker_read_url": "memory://"}, "broker_read_url"),
         ({"broker_transport_options": {"global_keyprefix": "shop"}}, "global_keyprefix"),
         ({"broker_transport_options": {"novelty": 1}}, "novelty"),
