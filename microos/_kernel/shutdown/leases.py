@@ -10,7 +10,7 @@ Locks, leaderships and partitions are each released by their owner as soon as th
 finishes, and the underlying sessions are renewed until then. This module doesn't release anything
 itself; it determines how long the node waits.
 
-A task that *must finish*, as Celery's do, fails if it is interrupted. A web server's stop therefore
+A task that must finish, as Celery's do, fails if it is interrupted. A web server's stop therefore
 doesn't hurry it, and a dedicated worker's grace period lasts until it has ended.
 """
 
