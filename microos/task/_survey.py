@@ -1,4 +1,4 @@
-"""Reads all unfinished tasks of a framework, and questions its workers, for its status commands.
+"""Reads all waiting tasks of a framework, and questions its workers, for its status commands.
 
 A summary or a listing stops at a limit, which suits a person. A program that asks Celery whether a
 task is scheduled already would draw the wrong conclusion, so nothing is left out here.
@@ -14,7 +14,7 @@ from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.execution.handle import Handle
 from microos.gossip.members import GossipMember
 from microos.task._inspector import NAMES_MAX, SelectTasks, TaskInspector
-from microos.task._record import FINISHED, TaskState
+from microos.task._record import WAITING, TaskState
 from microos.task._store import TaskStore
 from microos.task._worker_hooks import ENDPOINT
 
@@ -34,7 +34,7 @@ class FunctionBacklog(msgspec.Struct, array_like=True):
 
 class Survey(msgspec.Struct, frozen=True, array_like=True):
     backlogs: dict[str, FunctionBacklog]
-    """For each function that has unfinished tasks."""
+    """For each function that has waiting tasks."""
     workers: list[str]
     """The names of the nodes that take such tasks, or still run some, oldest first."""
 
@@ -91,8 +91,9 @@ class TaskSurveyor(Handle):
         workers = table.state.workers
 
         backlogs: dict[str, FunctionBacklog] = {}
+        # The table also counts by marks that aren't states, such as `declared_errors`.
         for (name, state), count in self._state_machine.tasks.counts.items():
-            if count and state not in FINISHED and name.startswith(request.prefix):
+            if count and state in WAITING and name.startswith(request.prefix):
                 session = next(iter(table.schedulable.get(name, ())), None)
                 worker = "" if session is None else workers[session].spec.node_name
                 backlog = backlogs.setdefault(name, FunctionBacklog({}, worker))
