@@ -208,7 +208,8 @@ class CompositeStateMachine:
             result = rejected("RejectedError", "bad_request", "expected a LogCommand")
             return ApplyResult(entry.index, result=result)
 
-        stamp = CommandStamp(self.epoch, entry.index, entry.term, self.time)
+        is_restored = self.last_restore.epoch > self.log_epoch
+        stamp = CommandStamp(self.epoch, entry.index, entry.term, self.time, is_restored)
         events: list[tuple[int, object]] = []
         result = self._apply_once(command, stamp, events)
         return ApplyResult(entry.index, command.session, command.sequence, result, tuple(events))

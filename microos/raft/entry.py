@@ -173,6 +173,8 @@ class CommandStamp(msgspec.Struct, frozen=True, gc=False):
     term: Term
     time: int
     """Log time, in microseconds."""
+    is_restored: bool = False
+    """Whether a restore began this epoch, rather than a recovery or the cluster's formation."""
 
 
 decode_command: Decoder[LogCommand] = Decoder(LogCommand)

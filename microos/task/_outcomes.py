@@ -79,14 +79,16 @@ class AttemptOutcomes:
         self._workers.remove(session, self._entry.uptime)
         self._entry.notified.add(session)
 
-    def lose_restored_worker(self, session: int) -> None:
-        """Remove a worker of an earlier epoch, and let its tasks start over.
+    def lose_earlier_worker(self, session: int, *, is_restored: bool) -> None:
+        """Remove a worker of an earlier epoch. After a restore, its tasks start over.
 
         A restore goes back to when they were running. Whatever they did next has been undone, in
-        the cluster at least, so their checkpoints mustn't keep them from doing it again.
+        the cluster at least, so their checkpoints mustn't keep them from doing it again. A recovery
+        from a lost quorum is a crash like any other.
         """
         for attempt in self._workers.state.workers[session].attempts.values():
-            if not attempt.is_cancelled and (task := self._tasks[attempt.key]).checkpoint:
+            starts_over = is_restored and not attempt.is_cancelled
+            if starts_over and (task := self._tasks[attempt.key]).checkpoint:
                 task.checkpoint = None
                 self._tasks.put(attempt.key, task)
         self.lose_worker(session, AttemptOutcome("interrupted", "the data was restored"))

@@ -227,7 +227,7 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             self._epoch = stamp.epoch
             sessions = list(self.workers.state.workers)
             for session in sessions:
-                self._outcomes.lose_restored_worker(session)
+                self._outcomes.lose_earlier_worker(session, is_restored=stamp.is_restored)
             if sessions:
                 self.workers.forget_undeclared(self.uptime)
         self._log_time = stamp.time

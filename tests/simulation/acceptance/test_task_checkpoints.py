@@ -13,6 +13,7 @@ import microos
 from microos import MicroosError, Service
 from microos.task._commands import RecordCheckpoint
 from microos.task._current import running_attempt
+from tests.support.quorum_recovery import recover
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -89,7 +90,11 @@ def test_no_task_starts_twice_despite_crashes_and_partitions(seed: int) -> None:
 
 @pytest.mark.parametrize(
     ("event", "fates", "started"),
-    [("crash", ["lost", "sent"], [0, 1]), ("restore", ["sent", "sent"], [0, 0, 1])],
+    [
+        ("crash", ["lost", "sent"], [0, 1]),
+        ("recovery", ["lost", "sent"], [0, 1]),
+        ("restore", ["sent", "sent"], [0, 0, 1]),
+    ],
 )
 def test_only_a_restore_repeats_a_task_that_has_started(
     event: str, fates: list[str], started: list[int]
@@ -108,6 +113,8 @@ def test_only_a_restore_repeats_a_task_that_has_started(
             await cluster[0].restore(await cluster[0].backup())
         else:
             cluster.crash(0)
+            if event == "recovery":
+                await recover(cluster, 0)
             cluster.start(0)
         await cluster.ready(60.0)
 
