@@ -291,6 +291,13 @@ class _Delivery:
             self.request.acknowledge()  # Celery's worker would have done so when the run began.
         if isinstance(error, TimeLimitExceeded):
             self._report_time_limit(error)
+        elif outcome == INTERRUPTED and isinstance(error, WorkerLostError):
+            # Celery never hears of this, so `on_failure` would take it for a lost child, and
+            # `retry_on_worker_lost` would run the task again.
+            options = {"store_result": self.request.store_errors}
+            backend = self._task.backend
+            backend.mark_as_failure(self.request.id, error, request=self._context(), **options)
+            self._announce_failure(error)
         else:
             self._report_loss(error)
         return None if self._wants_requeue else error
@@ -332,19 +339,26 @@ class _Delivery:
             request.reject(requeue=True)  # Before 5.7, that is left to `on_failure`.
         elif request.id not in announced:
             # Celery 5.5 leaves this to `on_failure`, which would call the error callbacks again.
-            try:
-                raise error
-            except TimeLimitExceeded:
-                info = ExceptionInfo()
+            self._announce_failure(error)
+
+    def _announce_failure(self, error: Exception) -> None:
+        try:
+            raise error
+        except Exception:
+            info = ExceptionInfo()
+        self._task.request_stack.push(self._context())  # The receivers may read `task.request`.
+        try:
             signals.task_failure.send(
                 sender=self._task,
-                task_id=request.id,
+                task_id=self.request.id,
                 exception=error,
-                args=request.args,
-                kwargs=request.kwargs,
+                args=self.request.args,
+                kwargs=self.request.kwargs,
                 traceback=error.__traceback__,
                 einfo=info,
             )
+        finally:
+            self._task.request_stack.pop()
 
     def _report_loss(self, error: Exception) -> None:
         """Tell Celery, which fails the task, retries it, or rejects it to have it run again."""

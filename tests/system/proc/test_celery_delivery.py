@@ -52,6 +52,7 @@ rejecting = declare("rejecting", acks_late=True, reject_on_worker_lost=True)
 patient = declare("patient", acks_late=True, acks_on_failure_or_timeout=False)
 patient.acks_on_timeout = False
 hesitant = declare("hesitant", acks_late=True, base=Hesitant)
+persistent = declare("persistent", retry_on_worker_lost=True, default_retry_delay=0)
 lingering = declare("lingering", base=Lingering)
 
 @app.task
@@ -136,14 +137,15 @@ def test_what_runs_again_after_its_child_has_died_or_timed_out(tmp_path: Path) -
 @pytest.mark.srv
 def test_what_runs_again_after_the_whole_machine_has_died(tmp_path: Path) -> None:
     def scenario(site: Site) -> list[str]:
-        site.start_worker(CONCURRENCY="3")
+        site.start_worker(CONCURRENCY="4")
         site.script("""
             part = early.s("hold").set(task_id="early").on_error(errback.s())
             chord([part])(total.s().set(task_id="body"))
             send(late, "hold")
             send(lingering)
+            send(persistent, "hold")
         """)
-        for line in ("started early", "started late", "stored lingering"):
+        for line in ("started early", "started late", "stored lingering", "started persistent"):
             site.wait_noted(line)
         site.script("send(early, id='waiting')")
 
@@ -156,11 +158,15 @@ def test_what_runs_again_after_the_whole_machine_has_died(tmp_path: Path) -> Non
         if site.redis is None:  # Celery forgets the lost task, and its chord waits forever.
             fate = "print(ending('lingering'), ending('early'), outcome('early'), outcome('body'))"
             assert site.script(fate) == "succeeded failed WorkerLostError ChordError"
-            assert site.journal("errback") == ["errback early WorkerLostError"]
+            assert site.script("print(ending('persistent'))") == "failed"
+            errbacks = [f"errback {id} WorkerLostError" for id in ("early", "persistent")]
+            assert sorted(site.journal("errback")) == errbacks
             assert "celery.early" in site.run("microos", "doctor")[1]
         return starts(site)
 
-    assert on_both(tmp_path, TASKS, scenario) == ["early", "late", "late", "lingering", "waiting"]
+    started = on_both(tmp_path, TASKS, scenario)
+
+    assert started == ["early", "late", "late", "lingering", "persistent", "waiting"]
 
 
 @pytest.mark.srv
