@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.telemetry.log_record import safe_excerpt
 from microos.errors import LimitError, UnavailableError, UncertainError
-from microos.integrations.celery._chords import NOBODY, Chord, Part, shape_of, starter_tag
+from microos.integrations.celery._chords import NOBODY, Chord, Head, Part, shape_of, starter_tag
 from microos.integrations.celery._cluster import (
     URL,
     failed_sends,
@@ -160,8 +160,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             self._chord(group).set_shape(shape_of(results))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        # The same group may be sent again, and then needs a new starter.
-        self._chord(group_id).change(lambda head: replace(head, size=chord_size, starter=NOBODY))
+        def resize(head: Head) -> Head:
+            # In Celery 5.5, a group within the header has the header's ID, and reports its own size
+            # later. The same group may also be sent again, and then needs a new starter.
+            return replace(head, size=max(head.size or 0, chord_size), starter=NOBODY)
+
+        self._chord(group_id).change(resize)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._chord(chord_id).change(lambda head: replace(head, added=head.added | {result.id}))
