@@ -25,7 +25,7 @@ from celery.result import ResultSet
 from msgspec.structs import replace
 
 from microos.errors import ConflictError, LimitError
-from microos.integrations.celery._cluster import RETENTION, with_node
+from microos.integrations.celery._cluster import RETENTION, logger, with_node
 
 BUCKET = "microos.celery.chords"
 
@@ -64,26 +64,60 @@ def shape_of(results: Any) -> list[Any]:
 
 
 class Chord:
-    """The keys of one chord, which are kept for `ttl` seconds, but at least for `RETENTION`."""
+    """The keys of one chord, which are kept for `RETENTION` unless their room is needed.
 
-    def __init__(self, group: str, ttl: float = 0) -> None:
+    Args:
+        expires: Celery's `result_expires` in seconds, or 0. A chord is kept for at least that long.
+    """
+
+    def __init__(self, group: str, expires: float = 0) -> None:
         self._group = group
         self._parts = f"{group}/parts/"
         self._shape = f"{group}/shape"
-        self._ttl = max(RETENTION, ttl)
+        self._expires = expires
+        self._ttl = max(RETENTION, expires)
 
     def _use(self, kind: Any, operation: Callable[[Any], Any]) -> Any:
-        try:
-            return with_node(
-                lambda node: operation(
-                    node.kv._internal_durable(BUCKET, kind, self._ttl, "celery.chords")
-                )
+        while True:
+            try:
+                return with_node(lambda node: operation(self._bucket(node, kind)))
+            except LimitError as error:
+                if error.reason != "quota":
+                    raise
+                if not (self._expires and with_node(self._drop_expired_chords)):
+                    problem = f"the chord {self._group} can't be stored: {error}"
+                    raise LimitError(f"{problem}; {ADVICE}", reason="quota") from error
+
+    def _bucket(self, node: Any, kind: Any) -> Any:
+        return node.kv._internal_durable(BUCKET, kind, self._ttl, "celery.chords")
+
+    def _drop_expired_chords(self, node: Any) -> bool:
+        """Delete the chords that Celery would have forgotten, and return whether there were any.
+
+        A chord never finishes if one of its parts is purged, or raises `Ignore`. Those would fill
+        the bucket, and then stop all other chords for weeks. On Redis, a chord expires when none of
+        its parts has finished for `result_expires`.
+        """
+        bucket = self._bucket(node, Any)
+
+        def are_old(*keys: str) -> bool:
+            items = bucket.read_many(keys).values()
+            return all(item.expires < self._ttl - self._expires for item in items)
+
+        parts: dict[str, list[str]] = {}
+        for key in bucket.list_keys():
+            group, is_part, _ = key.partition("/parts/")
+            if is_part and group != self._group:
+                parts.setdefault(group, []).append(key)
+        # Asking about the head first only saves us from reading the results of recent chords.
+        expired = [group for group, keys in parts.items() if are_old(group) and are_old(*keys)]
+        for group in expired:
+            bucket.delete_many([group, f"{group}/shape", *parts[group]])
+        if expired:
+            logger.warning(
+                "%d chords have expired unfinished, such as %s", len(expired), expired[0]
             )
-        except LimitError as error:
-            if error.reason != "quota":
-                raise
-            problem = f"the chord {self._group} can't be stored: {error}"
-            raise LimitError(f"{problem}; {ADVICE}", reason="quota") from error
+        return bool(expired)
 
     def change(self, change: Callable[[Head], Head]) -> Head:
         head: Head = self._use(Head, lambda it: it.update(self._group, change, initial=Head()))

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -26,7 +27,7 @@ from microos._base import limits
 from microos._base.types import unpack_position
 from microos._endpoints.remote import remote
 from microos.errors import LimitError, RejectedError
-from microos.integrations.celery._cluster import RETENTION, bridged_apps, with_node
+from microos.integrations.celery._cluster import RETENTION, bridged_apps, logger, with_node
 from microos.integrations.celery._routing import SERVICE, id_stem
 from microos.task._current import running_attempt
 
@@ -118,19 +119,41 @@ def forget_revocation(id: str) -> None:
 
 def remember(revocations: dict[str, bool]) -> None:
     """Store for each ID whether it is to be terminated. Every later `revocation_of` finds them."""
+    ids = list(revocations)
     try:
-        with_node(lambda node: _revocations(node).put_many(revocations))
-    except LimitError as error:
-        if error.reason != "quota":
-            raise
-        raise LimitError(
-            f"the tasks may not be revoked: {error}; each revocation is kept for "
-            f"{RETENTION / 86400:g} days, so use `microos task cancel` until some have expired",
-            reason="quota",
-        ) from error
+        for start in range(0, len(ids), limits.KV_BULK_KEYS):
+            batch = {id: revocations[id] for id in ids[start : start + limits.KV_BULK_KEYS]}
+            with_node(partial(_store, batch))
     finally:  # Even a write that has failed may have stored some of them.
-        # A full store has no room to delete a key that doesn't exist.
-        with_node(lambda node: _tokens(node).exists(TOKEN) and _tokens(node).delete(TOKEN))
+        with_node(_delete_token)
+
+
+def _store(batch: dict[str, bool], node: Any) -> None:
+    """Store revocations. If they don't fit, the oldest give way, as Celery's do beyond 50,000."""
+    bucket = _revocations(node)
+    while True:
+        try:
+            bucket.put_many(batch)
+            return
+        except LimitError as error:
+            if error.reason != "quota":
+                raise
+        items = bucket.read_many(bucket.list_keys())
+        ids = [id for id, item in items.items() if item.expires]  # The carry-over's mark stays.
+        ids.sort(key=lambda each: items[each].version)
+        oldest = ids[: len(ids) // 4]  # Finding them is slow, so we make room for a long time.
+        bucket.delete_many(oldest)
+        logger.warning("the oldest %d revocations are forgotten, to make room", len(oldest))
+
+
+def _delete_token(node: Any) -> None:
+    # Finding no token wouldn't show that it is gone: if one replica has evicted it, a task that
+    # asks the others still finds it.
+    try:
+        _tokens(node).delete(TOKEN)
+    except LimitError:  # A full store has no room to delete a key that doesn't exist.
+        if _tokens(node).exists(TOKEN):
+            raise
 
 
 def revoke(ids: list[str], *, terminate: bool) -> None:

@@ -21,7 +21,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.kv._bucket import Bucket, BucketOptions, require_access
+from microos.kv._bucket import Bucket, BucketOptions, Item, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
 from microos.kv._durable.state_machine import (
     CLUSTER,
@@ -357,6 +357,17 @@ class InternalDurableBucket(DurableBucket[T]):
         """Return how many keys have a prefix, which may include some that have just expired."""
         deadline = await self._begin(self._timeout, writes=False)
         return await self._store.count(self._prefix + prefix.encode(), deadline)
+
+    async def read_many(self, keys: Sequence[str]) -> dict[str, Item[T]]:
+        """Like `get_many`, but with each key's version and remaining TTL."""
+        items: dict[str, Item[T]] = {}
+        for start in range(0, len(keys), limits.KV_BULK_KEYS):
+            batch = keys[start : start + limits.KV_BULK_KEYS]
+            entries = await self._read_all([key.encode() for key in batch], False, self._timeout)
+            for key, entry in zip(batch, entries, strict=True):
+                if (item := self._item(key, entry)) is not None:
+                    items[key] = item
+        return items
 
     async def _begin(self, wait: float, *, writes: bool, reads: bool = False) -> float:
         deadline = self._clock.now() + wait

@@ -256,6 +256,46 @@ def test_a_chord_that_finds_no_room_fails_and_gives_its_room_back(site: Site) ->
     assert site.journal() == ["ignores them"]
 
 
+def test_a_chord_that_celery_would_have_forgotten_gives_way(site: Site) -> None:
+    with (site.path / "tasks.py").open("a") as source:
+        source.write("app.conf.result_expires = 2\n")
+    site.start_worker(MICROOS_TASK__ONLY="celery")
+
+    site.script(
+        """
+        never = echo.s(0).set(queue="slow")
+        chord([*(large.s(900_000) for _ in range(74)), never])(mark.s())
+        last = echo.delay(0)
+        last.get(60)
+        while app.backend.get_task_meta(last.id, cache=False)["status"] != "PENDING":
+            time.sleep(0.1)
+        chord([large.s(900_000)])(echo.s()).get(30)
+        """
+    )
+
+
+def test_the_oldest_revocations_give_way(site: Site) -> None:
+    site.start_worker()
+
+    site.script(
+        """
+        from microos.integrations.celery._revocations import remember
+
+        app.control.revoke("oldest")
+        for batch in range(30):  # This is 30 MB. `revoke` would take minutes.
+            remember({f"{batch}-{n}".ljust(1000): False for n in range(1000)})
+            if batch == 20:
+                app.control.revoke("recent")
+        app.control.revoke("newest")
+        for id in ("oldest", "recent", "newest"):
+            mark.apply_async([id], task_id=id)
+        flush()
+        """
+    )
+
+    assert site.journal() == ["oldest"]
+
+
 @pytest.mark.parametrize("engine", [False, pytest.param(True, marks=pytest.mark.srv)])
 def test_those_of_the_previous_release_are_carried_over_once(
     site: Site, tmp_path: Path, engine: bool
