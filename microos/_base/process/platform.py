@@ -776,8 +776,9 @@ def process_age(pid: int) -> float | None:
     process = process_info(pid)
     if process is None:
         return None
-    now = time.clock_gettime(time.CLOCK_BOOTTIME) if _has_proc() else time.time()
-    return now - process.started_at
+    if sys.platform == "linux" and _has_proc():
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - process.started_at
+    return time.time() - process.started_at
 
 
 def _start_time(stat: dict[int, str]) -> float:

@@ -80,8 +80,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
         If this raises, Celery neither tells the task's chord nor calls its error callbacks.
         """
-        # Celery sends a retry before it stores that state. By then the retry may have failed for
-        # good, and whoever waits for the result would wait forever. Celery only protects a success.
+        # Celery sends a retry before it stores that state. By then the retry may have failed,
+        # and whoever waits for the result would wait forever. Celery only protects a success.
         if state == states.RETRY and self.get_state(task_id) in states.PROPAGATE_STATES:
             return result
 

@@ -74,7 +74,7 @@ class Chord:
         self._group = group
         self._parts = f"{group}/parts/"
         self._shape = f"{group}/shape"
-        self._expires = expires
+        self._expiry = expires
         self._ttl = max(RETENTION, expires)
 
     def _use(self, kind: Any, operation: Callable[[Any], Any]) -> Any:
@@ -84,7 +84,7 @@ class Chord:
             except LimitError as error:
                 if error.reason != "quota":
                     raise
-                if not (self._expires and with_node(self._drop_expired_chords)):
+                if not (self._expiry and with_node(self._drop_expired_chords)):
                     problem = f"the chord {self._group} can't be stored: {error}"
                     raise LimitError(f"{problem}; {ADVICE}", reason="quota") from error
 
@@ -102,7 +102,7 @@ class Chord:
 
         def are_old(*keys: str) -> bool:
             items = bucket.read_many(keys).values()
-            return all(item.expires < self._ttl - self._expires for item in items)
+            return all(item.expires < self._ttl - self._expiry for item in items)
 
         parts: dict[str, list[str]] = {}
         for key in bucket.list_keys():

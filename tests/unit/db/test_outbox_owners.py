@@ -394,7 +394,7 @@ def test_a_former_primary_is_relayed_only_once_adopted(tmp_path: Path) -> None:
         url = url.replace("postgresql:", "postgresql+psycopg:")
         return sa.create_engine(url, poolclass=sa.NullPool)
 
-    def refusals() -> list[str]:
+    def rejected_names() -> list[str]:
         texts = [str(each) for each in app.node.monitor.findings()]
         return re.findall(r"former primary.*`microos db adopt (\S+)`", "\n".join(texts))
 
@@ -414,9 +414,9 @@ def test_a_former_primary_is_relayed_only_once_adopted(tmp_path: Path) -> None:
             new.stop()
             app.commit("outdated")
 
-            eventually(refusals, "doctor reports the former primary")
+            eventually(rejected_names, "doctor reports the former primary")
             assert len([row for row in rows(first) if row.position >= 0]) == 2
             node = handle_of(app.node)
-            adopt = features_of(node).outbox_owners.adopt(refusals()[0], TIMEOUT)
+            adopt = features_of(node).outbox_owners.adopt(rejected_names()[0], TIMEOUT)
             front_ends_of(node).threads.run(adopt)
             app.expect("current", "outdated")

@@ -56,6 +56,9 @@ class Machine:
         self.started_before[assignment.id] = len(self.started)
         return Run(self, assignment)
 
+    def latest_fences(self) -> dict[int, int]:
+        return {}
+
 
 class Run:
     def __init__(self, machine: Machine, assignment: Assignment) -> None:
