@@ -100,9 +100,29 @@ class _WorkerState:
         self.is_paused = False
         self.attempts: dict[int, Attempt] = {}
         """By fencing number, until their outcomes have been committed."""
+        self._exclusive_fences: set[int] = set()
+        """The attempts that have to stop before another worker can be given their tasks."""
         self.cancelled_fences: set[int] = set()
         self.poll = trio.CancelScope()
         """Cancelled by the last attempt to end, so that `_drain` needn't wait for its poll."""
+
+    def add(self, fence: int, attempt: Attempt, *, must_finish: bool) -> None:
+        self.attempts[fence] = attempt
+        if not must_finish:
+            self._exclusive_fences.add(fence)
+        self._update_session()
+
+    def remove(self, fence: int) -> None:
+        del self.attempts[fence]
+        self._exclusive_fences.discard(fence)
+        self.cancelled_fences.discard(fence)
+        self._update_session()
+
+    def _update_session(self) -> None:
+        # A task that must finish fails if we stop it, and Celery's worker doesn't stop one for a
+        # restart of its broker. If the cluster is merely down, its next leader renews our session,
+        # so we keep that until we are told otherwise, unless another task relies on its deadline.
+        self.session.outlasts_outages = bool(self.attempts) and not self._exclusive_fences
 
     def stop_all(self, reason: str, *, has_lease: bool = True) -> None:
         for attempt in self.attempts.values():
@@ -377,9 +397,11 @@ class TaskWorker:
         jobs: TaskPool,
         permit: PermitRequest | None = None,
     ) -> None:
-        state.attempts[assignment.fence] = attempt
-        title = f"task {assignment.name}"
-        self._leases.hold(attempt, title, state.session, must_finish=self._must_finish(assignment))
+        must_finish = self._must_finish(assignment)
+        state.add(assignment.fence, attempt, must_finish=must_finish)
+        self._leases.hold(
+            attempt, f"task {assignment.name}", state.session, must_finish=must_finish
+        )
         self._uncommitted_count += 1
         jobs.start(self._run_attempt, state, assignment, attempt, permit)
 
@@ -447,8 +469,7 @@ class TaskWorker:
         self._reporter.add(report)
 
     def _forget(self, state: _WorkerState, fence: int) -> None:
-        del state.attempts[fence]
-        state.cancelled_fences.discard(fence)
+        state.remove(fence)
         if not state.attempts:
             state.poll.cancel()
         self._uncommitted_count -= 1

@@ -294,3 +294,34 @@ def test_the_next_server_takes_the_port_while_the_last_one_finishes_a_task(tmp_p
     port = free_port()
     journal = ["started ann", "started bob", "finished bob", "finished ann"]
     assert on_both(tmp_path, TASKS, scenario) == (0, "ann", journal)
+
+
+@pytest.mark.parametrize("is_stopping", [False, True], ids=["running", "stopping"])
+def test_a_task_outlasts_a_restart_of_the_node_that_holds_the_data(
+    tmp_path: Path, is_stopping: bool
+) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    with running_site(tmp_path, TASKS) as site:
+        site.environment["MICROOS_SYNC__TTL"] = "3"
+        node = site.start("microos-node", "--bind", address)
+        eventually(lambda: "node.opened" in site.log, "the node has opened")
+        folder = str(site.path / "worker")
+        options = {"MICROOS_SEEDS": address, "MICROOS_DATA_DIR": folder}
+        worker = start_worker(site, "--client", **options)
+        site.script("(outlast.s(0) | charge.s()).delay()")
+        site.wait_noted("started long")
+        if is_stopping:
+            worker.terminate()
+            wait_until_waiting(site)
+
+        site.stop(node)
+        site.script("time.sleep(5)")
+        site.open_gate("stopping")
+        site.wait_noted("finished long")
+
+        site.start("microos-node", "--bind", address)
+        if is_stopping:
+            assert worker.wait(TIMEOUT) == 0
+            site.start("microos", "run", "tasks:app", "--client", **options)
+        site.wait_noted("finished invoice")
+        assert site.journal("long") == ["started long", "finished long"]

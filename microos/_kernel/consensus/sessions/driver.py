@@ -19,6 +19,7 @@ If a whole machine is suspended, so is its leader, which then expires nothing. A
 kind `outlasts_suspension` therefore doesn't count the time for which its process was suspended, and
 lets the leader decide: an acknowledgement proves that the session has never ended. Until a response
 arrives, somebody else may have its leases. Running tasks can accept that, whereas locks can't.
+Celery's tasks accept it for any length of time (`NodeSession.outlasts_outages`).
 
 A new leader resets every session's TTL when it commits its first entry, so repeated failovers could
 keep a dead session alive forever. To prevent that, the leader checkpoints a session's remaining

@@ -24,6 +24,9 @@ TIMELINE_REPLACED = "history_replaced"
 LAG_MAX = limits.SESSION_WINDOW - limits.SESSION_STRAGGLERS_MAX
 """The number of later commands after which an unfinished one becomes a straggler."""
 
+RECHECK_INTERVAL = 0.25
+"""Seconds between the checks of whether an overdue session still `outlasts_outages`."""
+
 
 def abandoned_error() -> NoQuorumError:
     """Return the error for a command whose session was opened in a replaced timeline.
@@ -62,6 +65,8 @@ class NodeSession:
         """The time on the node's clock until which the session is guaranteed to be valid."""
         self.released_at = inf
         """When a lock was last released, on the node's clock, or infinity if none has been."""
+        self.outlasts_outages = False
+        """While this is set, only the leader's word ends the session, and no deadline does."""
         self._now = now
         self._suspended = suspended
         self._suspended_before = 0.0 if suspended is None else suspended()
@@ -76,6 +81,8 @@ class NodeSession:
     @property
     def gives_up_at(self) -> float:
         """When the session is lost unless it is renewed, on the node's clock. Threads: any."""
+        if self.outlasts_outages:  # With infinity, no timer would notice when this is cleared.
+            return max(self.deadline, self._now() + RECHECK_INTERVAL)
         if self._suspended is None:
             return self.deadline
         return self.deadline + max(0.0, self._suspended() - self._suspended_before)
