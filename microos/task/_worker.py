@@ -14,7 +14,6 @@ tasks stay with it until its session ends, because moving them could run them tw
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -188,7 +187,8 @@ class TaskWorker:
         attempts = [HeldAttempt(each, None, None) for each in self._permits.waiting()]
         for fence, (assignment, started) in self._begun.items():
             is_in_child = self._functions[assignment.name].uses_process
-            pid = pids.get(fence) if is_in_child else os.getpid()  # The child may be starting.
+            # The child may be starting.
+            pid = pids.get(fence) if is_in_child else self._kernel.runtime.pid
             attempts.append(HeldAttempt(assignment, started if pid else None, pid))
         concurrency = self._permits.size if self._children else self._kernel.settings.rpc.threads
         return WorkerSnapshot(
