@@ -236,7 +236,8 @@ def test_a_reload_with_other_settings_replaces_the_agent_and_keeps_the_keys() ->
 def test_an_unused_agent_exits_and_the_servers_next_worker_finds_its_data(
     has_data_dir: bool,
 ) -> None:
-    site = Site([0], Settings.local(), has_data_dir=has_data_dir)
+    settings = Settings.local().replace(kv={"require_data_dir": False})
+    site = Site([0], settings, has_data_dir=has_data_dir)
 
     async def scenario(cluster: Cluster) -> None:
         await site.start([0])
