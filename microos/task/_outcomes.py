@@ -91,7 +91,8 @@ class AttemptOutcomes:
             if starts_over and (task := self._tasks[attempt.key]).checkpoint:
                 task.checkpoint = None
                 self._tasks.put(attempt.key, task)
-        self.lose_worker(session, AttemptOutcome("interrupted", "the data was restored"))
+        cause = "the data was restored" if is_restored else "the cluster lost its quorum"
+        self.lose_worker(session, AttemptOutcome("interrupted", cause))
 
     def finish_attempt(self, report: FinishAttempt) -> None:
         """End the attempt that a worker reports on, or accept a late success from a lost worker."""
