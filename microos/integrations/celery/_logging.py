@@ -11,8 +11,8 @@ from typing import Any
 
 from celery import signals
 from celery.app import trace
-from celery.exceptions import MaxRetriesExceededError
 
+from microos.integrations.celery._stored import remove_arguments
 from microos.task._current import running_attempt
 
 TRACE_LOGGERS = tuple(map(logging.getLogger, ("celery.app.trace", "celery.app", "celery")))
@@ -21,7 +21,7 @@ TRACE_LOGGERS = tuple(map(logging.getLogger, ("celery.app.trace", "celery.app", 
 def filter_task_log() -> None:
     """Install the filters in this process. Calling this again changes nothing."""
     TRACE_LOGGERS[0].addFilter(_filter_record)
-    signals.task_failure.connect(_shorten_retry_error)
+    signals.task_failure.connect(_on_failure)
 
 
 def _filter_record(record: logging.LogRecord) -> bool:
@@ -43,14 +43,7 @@ def _filter_record(record: logging.LogRecord) -> bool:
     return True
 
 
-def _shorten_retry_error(exception: BaseException, einfo: Any, **_: Any) -> None:
-    """Cut the arguments from the message with which `Task.retry` gives up.
-
-    Celery sends this signal once it has stored the error, and before it logs it.
-    """
-    if isinstance(exception, MaxRetriesExceededError) and running_attempt.get() is not None:
-        message = str(exception)
-        shortened, has_arguments, _rest = message.partition(" args:")
-        if has_arguments:
-            exception.args = (shortened,)
-            einfo.traceback = einfo.traceback.replace(message, shortened)
+def _on_failure(exception: BaseException, **_: Any) -> None:
+    # Celery sends this signal once it has stored the error, and before it logs it.
+    if running_attempt.get() is not None:
+        remove_arguments(exception)

@@ -183,6 +183,7 @@ def test_hidden_arguments_stay_hidden_in_the_cause_of_an_error(shop: Shop) -> No
     task = shop.ended(shop.site.script(f"print(refund.apply_async([{SECRET!r}], argsrepr='card'))"))
 
     assert "the bank is closed" in task["error"]
+    assert SECRET not in shop.site.log
     assert SECRET not in json.dumps(task)
 
 
