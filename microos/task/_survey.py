@@ -9,10 +9,12 @@ from typing import Annotated, Any, cast
 import msgspec
 
 from microos._base import limits
-from microos._base.encoding.codec import Decoder
+from microos._base.encoding.codec import Decoder, encode
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.execution.handle import Handle
+from microos._kernel.writes.batches import in_batches
 from microos.gossip.members import GossipMember
+from microos.task._commands import ChangeTask
 from microos.task._inspector import NAMES_MAX, SelectTasks, TaskInspector
 from microos.task._record import WAITING, TaskState
 from microos.task._store import TaskStore
@@ -45,6 +47,7 @@ class TaskSurveyor(Handle):
     def __init__(self, store: TaskStore, inspector: TaskInspector) -> None:
         self._kernel = kernel = store.kernel
         self._clock = kernel.runtime.clock
+        self._store = store
         self._state_machine = store.state_machine
         self._inspector = inspector
         self._queries: MemberQuery[SurveyTasks, Survey] = MemberQuery(
@@ -74,6 +77,16 @@ class TaskSurveyor(Handle):
                 after = page.selected[-1].serial
                 request = msgspec.structs.replace(request, after=after, until=page.last_serial)
         return found
+
+    async def delete(self, tasks: list[tuple[str, str]], state: TaskState) -> int:
+        """Delete those of `select`'s tasks that are still in that state. Return their number."""
+        for name in sorted({name for _, name in tasks}):
+            self._kernel.access.require("task.write", name)
+        changes = [ChangeTask(id, name, "delete", state) for id, name in tasks]
+        count = 0
+        for batch in in_batches(changes, lambda change: (encode(change),)):
+            count += (await self._store.submit(batch, TIMEOUT)).verdicts.count("done")
+        return count
 
     async def ask(self, workers: list[str], question: bytes, timeout: float) -> dict[str, bytes]:
         """Return the answers of the workers that respond in time, in the order of `workers`."""

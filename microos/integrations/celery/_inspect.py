@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import copy_context
 from typing import Any
 
 from celery import current_app
@@ -20,16 +18,13 @@ from kombu.utils import json
 
 from microos.integrations.celery._cluster import bridged_apps
 from microos.integrations.celery._queues import survey
-from microos.integrations.celery._stored import stored_message
-from microos.task._survey import surveyor_of
+from microos.integrations.celery._stored import stored_messages
+from microos.task._survey import Survey, surveyor_of
 
 COMMANDS = ("ping", "active", "scheduled", "reserved", "registered", "active_queues", "stats")
 
 ETA_PRIORITY = 6
 """What `scheduled` reports for every task: its priority in the timer of Celery's worker."""
-
-READERS = 16
-"""How many messages we read at once."""
 
 _UNSTARTED = {"redelivered": False, "time_start": None, "acknowledged": False, "worker_pid": None}
 
@@ -43,7 +38,9 @@ def inspect(
 ) -> dict[str, Any]:
     """Return the reply of each worker that is wanted, and that responds within `timeout`."""
     surveyor = surveyor_of(node)
-    found = survey(node)
+    # A liveness probe pings. If that needed a quorum, its loss would restart every worker, and
+    # interrupt their tasks. So we ping every node, and only the workers reply.
+    found = Survey({}, [each.name for each in node.members()]) if method == "ping" else survey(node)
     question = json.dumps([method, arguments]).encode()
     machines: dict[str, dict[str, Any]] = {}
     for worker, answer in surveyor.ask(found.workers, question, timeout).items():
@@ -93,16 +90,7 @@ def _requests(
 ) -> list[tuple[str | None, dict[str, Any]]]:
     """Return each task's ETA, and what Celery's `Request.info` would say about it."""
     surveyor_of(node).require_readable(sorted({task["function"] for task in tasks}))
-    context = copy_context()
-
-    def read(task: dict[str, Any]) -> tuple[dict[str, Any], bytes] | None:
-        return context.copy().run(stored_message, node, task["id"], task["function"])
-
-    executor = ThreadPoolExecutor(READERS)
-    try:
-        messages = list(executor.map(read, tasks))
-    finally:
-        executor.shutdown(cancel_futures=True)
+    messages = stored_messages(node, [(task["id"], task["function"]) for task in tasks])
 
     app = next(iter(bridged_apps()), current_app)
     accept = prepare_accept_content(app.conf.accept_content)

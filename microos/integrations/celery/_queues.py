@@ -13,8 +13,8 @@ from typing import Any
 
 from microos.integrations.celery._cluster import with_node
 from microos.integrations.celery._routing import DEFAULT_QUEUE, SERVICE, as_word, function_name
-from microos.integrations.celery._stored import stored_message
-from microos.task._record import TaskState
+from microos.integrations.celery._stored import stored_message, stored_messages
+from microos.task._record import WAITING
 from microos.task._survey import FunctionBacklog, Survey, surveyor_of
 
 _DIGEST = re.compile(r"-[0-9a-f]{12}$")
@@ -26,15 +26,33 @@ def survey(node: Any) -> Survey:
 
 
 def length_of(queue: str) -> int:
-    return sum(with_node(lambda node: _waiting(node, queue)).values())
+    return sum(
+        count
+        for backlog in with_node(lambda node: _backlogs(node, queue)).values()
+        for state, count in backlog.counts.items()
+        if not (state == "scheduled" and backlog.worker)
+    )
 
 
 def purge(queue: str) -> int:
     """Delete the tasks that wait in a queue, and return how many there were."""
 
+    # The queues `a.b` and `a_b` share their functions, and a task whose ETA has come is queued like
+    # any other. A length can overlook that, but a purge is final, so we read every message.
     def delete(node: Any) -> int:
-        waiting = _waiting(node, queue)
-        return sum(node.tasks.delete_all(name, state=state) for name, state in waiting)
+        surveyor, backlogs = surveyor_of(node), _backlogs(node, queue)
+        count = 0
+        for state in WAITING:
+            names = [name for name, each in backlogs.items() if state in each.counts]
+            tasks = surveyor.select(names, state)
+            unwanted = [
+                (id, name)
+                for (id, name), message in zip(tasks, stored_messages(node, tasks), strict=True)
+                if message
+                and _waits_in(queue, name, message[0], has_worker=bool(backlogs[name].worker))
+            ]
+            count += surveyor.delete(unwanted, state)
+        return count
 
     return with_node(delete)
 
@@ -62,27 +80,33 @@ class DeclaredQueue:
         return self.queue if index == 0 else tuple(self)[index]
 
 
-def _waiting(node: Any, queue: str) -> dict[tuple[str, TaskState], int]:
-    """Count a queue's tasks, by function and state."""
+def _backlogs(node: Any, queue: str) -> dict[str, FunctionBacklog]:
+    """Return the backlogs of a queue's functions."""
     backlogs = survey(node).backlogs
-    names = [name for name, each in backlogs.items() if _is_in(node, queue, name, each)]
-    surveyor_of(node).require_readable(names)
-    return {
-        (name, state): count
-        for name in names
-        for state, count in backlogs[name].counts.items()
-        if state != "running" and not (state == "scheduled" and backlogs[name].worker)
-    }
+    backlogs = {name: each for name, each in backlogs.items() if _serves(node, queue, name, each)}
+    surveyor_of(node).require_readable(list(backlogs))
+    return backlogs
 
 
-def _is_in(node: Any, queue: str, function: str, backlog: FunctionBacklog) -> bool:
-    if not _DIGEST.search(function):
-        if queue == DEFAULT_QUEUE:
-            return "@" not in function
-        return function.endswith(f"@{as_word(queue)}")
-    # The name may have been shortened (`usable_name`), so we compute it again from a message.
+def _serves(node: Any, queue: str, function: str, backlog: FunctionBacklog) -> bool:
+    if not _DIGEST.search(function):  # These branches only save reading a message.
+        if "@" not in function:
+            return queue == DEFAULT_QUEUE
+        if queue != DEFAULT_QUEUE and not function.endswith(f"@{as_word(queue)}"):
+            return False
+    # The `@` may belong to the task's name, and `usable_name` may have shortened the function's.
     for state in backlog.counts:
         for task in node.tasks.search(function, state=state, limit=10):
             if message := stored_message(node, task.id, function):
-                return function_name(message[0]["headers"]["task"], queue) == function
+                return function_name(message[0]["headers"].get("task", ""), queue) == function
     return False
+
+
+def _waits_in(queue: str, function: str, envelope: dict[str, Any], *, has_worker: bool) -> bool:
+    """Return whether a message would be in this queue of a broker."""
+    headers = envelope["headers"]
+    return (
+        function_name(headers.get("task", ""), queue) == function
+        and envelope.get("queue", queue) == queue  # Those of format 6 and earlier don't name it.
+        and not (has_worker and headers.get("eta"))
+    )

@@ -8,7 +8,10 @@ in the headers of a retry, and in the error that follows the last one.
 from __future__ import annotations
 
 from base64 import b64decode
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Any
 
 from celery import current_task
@@ -18,6 +21,12 @@ from microos._endpoints.remote import remote
 from microos.errors import RejectedError
 from microos.task._handle import read_celery_message
 
+READERS = 16
+"""How many messages we read at once."""
+
+PAGE_SIZE = 256
+"""How many messages we read ahead of the caller. Each may have a megabyte."""
+
 
 def stored_message(node: Any, id: str, function: str) -> tuple[dict[str, Any], bytes] | None:
     """Return the envelope and the body of a task, or None if it is gone or we may not read it."""
@@ -26,6 +35,20 @@ def stored_message(node: Any, id: str, function: str) -> tuple[dict[str, Any], b
             envelope, body = message
             return envelope, b64decode(body) if isinstance(body, str) else body
     return None
+
+
+def stored_messages(
+    node: Any, tasks: list[tuple[str, str]]
+) -> Iterator[tuple[dict[str, Any], bytes] | None]:
+    """Yield the `stored_message` for each ID and function."""
+    context = copy_context()
+
+    def read(task: tuple[str, str]) -> tuple[dict[str, Any], bytes] | None:
+        return context.copy().run(stored_message, node, *task)
+
+    with ThreadPoolExecutor(READERS) as executor:
+        for start in range(0, len(tasks), PAGE_SIZE):
+            yield from executor.map(read, tasks[start : start + PAGE_SIZE])
 
 
 def keep_hidden_in_retry(headers: dict[str, Any]) -> None:

@@ -148,7 +148,8 @@ def send(message: dict[str, Any], queue: str, priority: int) -> None:
     headers = message["headers"]
     keep_hidden_in_retry(headers)
     body = ensure_bytes(message["body"])
-    envelope = json.dumps({key: value for key, value in message.items() if key != "body"})
+    fields = {key: value for key, value in message.items() if key != "body"}
+    envelope = json.dumps(fields | {"queue": queue})  # A function's name doesn't always tell.
     if (size := len(body) + len(envelope.encode())) > limits.TASK_VALUE_MAX:
         raise LimitError(
             f"the message for {headers['task']} has {size} bytes, and the limit is 1 MiB; store "

@@ -330,3 +330,83 @@ def test_django_health_check_sees_workers_and_their_queues(tmp_path: Path) -> No
 
         site.start("python", "-m", "django", "microos_worker", "--tasks", "mail.out")
         eventually(lambda: site.script(HEALTH) == "healthy", "every queue has a worker")
+
+
+def test_inspect_works_after_a_task_has_been_revoked(tmp_path: Path) -> None:
+    with running_site(tmp_path, TASKS) as site:
+        site.start_worker()
+        code = """
+            app.control.revoke("a")
+            hold.apply_async(["never"], task_id="a")
+            app.send_task("celery.accumulate", [1]).get(30)
+            show([*inspect.scheduled().values(), length("celery")])
+        """
+        assert shown(site, code) == [[], 0]
+
+
+def test_a_purge_tells_queues_with_similar_names_apart(tmp_path: Path) -> None:
+    def scenario(site: Site) -> Any:
+        return shown(
+            site,
+            """
+            app.send_task("report@daily")
+            with app.connection_for_read() as connection:
+                channel = connection.default_channel
+                size, purge = channel._size, channel.queue_purge
+                seen = [size("celery"), size("daily"), purge("daily"), purge("celery")]
+                for name in ("tasks.hold", "long" * 100):
+                    for queue in ("a.b", "a_b", "a_b"):
+                        app.send_task(name, queue=queue)
+                show([*seen, purge("a.b"), purge("a.b"), purge("a_b")])
+            """,
+        )
+
+    assert on_both(tmp_path, TASKS, scenario) == [1, 0, 0, 1, 2, 0, 4]
+
+
+def test_a_purge_spares_running_tasks_and_those_whose_eta_has_come(tmp_path: Path) -> None:
+    def scenario(site: Site) -> Any:
+        site.start_worker()
+        site.script("hold.delay('gate')")
+        site.wait_noted("started")
+        purged = shown(
+            site,
+            """
+            hold.apply_async(["gate"], eta="2020-01-01T00:00:00+00:00")
+            while app.conf.broker_url.startswith("redis") and app.backend.client.llen("celery"):
+                pass  # Celery's worker has yet to take it.
+            show(app.control.purge())
+            """,
+        )
+        assert purged == 0
+        site.open_gate("gate")
+        site.wait_noted("started", times=2)
+
+    on_both(tmp_path, TASKS, scenario)
+
+
+def test_a_worker_responds_to_a_ping_without_a_quorum(tmp_path: Path) -> None:
+    with running_site(tmp_path, TASKS) as site:
+        addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        site.environment["MICROOS_SEEDS"] = ",".join(addresses)
+        (site.path / "idle.py").write_text("import microos\nidle = microos.Service('idle')")
+        _, *others = [
+            site.start(
+                *("microos", "run", target),
+                MICROOS_AGENT="false",
+                MICROOS_BIND=address,
+                MICROOS_DATA_DIR=str(site.path / address),
+            )
+            for target, address in zip(
+                ["tasks:app", "idle:idle", "idle:idle"], addresses, strict=True
+            )
+        ]
+        eventually(lambda: site.log.count("service.ready") == 3, "the cluster has formed")
+        del site.environment["MICROOS_DATA_DIR"]
+        wait_for_ping(site)
+        for each in others:
+            each.kill()
+
+        assert shown(site, "show(*inspect.ping().values())") == {"ok": "pong"}
+        output = site.run("python", "-c", "import tasks; tasks.inspect.scheduled()")[1]
+        assert "OperationalError" in output
