@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from microos._admin.web.listener import listen
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.process import platform
 from microos._base.telemetry.log_record import record
 from microos._base.types import Address
 from microos._cli import daemon
@@ -389,7 +390,9 @@ class _StartupReporter:
 
         if self.services:
             names = ",".join(service.name for service in self.services)
-            fields = {"services": names, "front_end": self.front_end}
+            # The directory shows which release a reload has arrived at.
+            directory = platform.working_directory()
+            fields = {"services": names, "front_end": self.front_end, "directory": directory}
             log_node_event(record("info", "service.ready", fields))
 
         if self.link is not None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
-import time
 from collections.abc import Sequence
 from itertools import zip_longest
 from pathlib import Path
@@ -13,7 +12,7 @@ from pathlib import Path
 from microos._base.process import platform
 from microos._base.telemetry.log_record import log_event
 from microos._hosting.host import NodePlan
-from microos._hosting.servers.releases import newer_release
+from microos._hosting.servers.releases import moved_since_start
 from microos._hosting.workers.siblings import SERVED, SiblingRegistry, live_processes
 from microos._kernel.net.local import sockets
 from microos._kernel.workers.registry import ProcessRecord
@@ -34,12 +33,11 @@ def warn_if_release_is_old(plan: NodePlan, server_pid: int) -> None:
     A web server reloads in the directory that it has resolved at startup, unless it was given the
     symlink. Its task runner must have the same code as its workers, so that stays behind too.
     """
-    age = platform.process_age(server_pid)
-    if age is None:
-        return
     for path in (platform.working_directory(), os.path.realpath(sys.prefix)):
-        if link := newer_release(Path(path), since=time.time() - age):
-            advice = f"this worker and its tasks don't run the code in {link}; restart the server"
+        if link := moved_since_start(Path(path), server_pid):
+            advice = (
+                f"this worker and its tasks don't run the code in {link.path}; restart the server"
+            )
             log_event(plan.observe, "warning", "node.old_release", path=path, advice=advice)
             return
 

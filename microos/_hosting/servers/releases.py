@@ -18,11 +18,13 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from microos._base.process import platform
 from microos._base.security.paths import why_untrusted
 from microos.errors import MicroosError
 
@@ -63,6 +65,12 @@ def find_links(directory: str) -> list[ReleaseLink]:
                 leads_here = Path(directory).is_relative_to(target) and target not in explained
                 if leads_here and not why_untrusted(Path(path)):
                     links.append(ReleaseLink(path, target, False))
+
+    # A deployment may have moved `current` while we were starting, so that nothing leads here.
+    moved = moved_since_start(Path(directory), os.getpid())
+    known = {each.target for each in links}
+    if moved and moved.target not in known and not why_untrusted(Path(moved.path)):
+        links.append(moved)
     return links
 
 
@@ -100,14 +108,18 @@ class ReleaseChange:
         return path
 
 
-def newer_release(path: Path, since: float) -> Path | None:
-    """Return the `current` that has moved from a path's release to another since a Unix time."""
+def moved_since_start(path: Path, pid: int) -> ReleaseLink | None:
+    """Return the `current` that has left a path's release for another since a process started."""
+    age = platform.process_age(pid)
+    if age is None:
+        return None
+    started_at = time.time() - age
     for release in (path, *path.parents):
         for parent in release.parents:
             link = parent / CURRENT
             with suppress(OSError):
                 target = Path(os.path.realpath(link))
                 is_sibling = target != release and target.parent == release.parent
-                if is_sibling and link.is_symlink() and link.lstat().st_ctime > since:
-                    return link
+                if is_sibling and link.is_symlink() and link.lstat().st_ctime > started_at:
+                    return ReleaseLink(str(link), str(release), False)
     return None

@@ -169,3 +169,18 @@ def test_only_the_same_celery_application_is_told_that_it_has_left_its_data(
         second.start_worker()
 
         assert ("node.data_dir_changed" in second.log) == is_same
+
+
+@pytest.mark.parametrize("command", [RUN, DJANGO])
+def test_a_reload_follows_current_if_it_has_moved_during_the_first_startup(
+    command: str, site: Deployment
+) -> None:
+    site.deploy("two")
+    script = f"cd -P $ROOT/one; sleep 0.1; ln -sfn two $ROOT/current; exec {command}"
+    worker = start(site, f"sh -c '{script}'")
+    site.wait_for_log(str(site.root / "one"))
+
+    reload(site, worker)
+
+    assert site.begin("task")["release"] == "two"
+    site.wait_for_log(str(site.root / "two"))

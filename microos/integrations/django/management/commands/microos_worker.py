@@ -10,6 +10,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from microos._base.process import platform
 from microos._hosting.companions.dedicated import declare_dedicated_worker
 from microos._hosting.servers.reloading import HELD_SIGNALS, Invocation
 from microos.errors import MicroosError
@@ -67,7 +68,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             if self._request:
                 return
             project_node.wait_ready()
-            self.stdout.write(f"Worker {project_node.name} is ready.")
+            directory = platform.working_directory()  # This shows which release it runs.
+            self.stdout.write(f"Worker {project_node.name} is ready in {directory}.")
             self.stdout.flush()
             threading.Event().wait()
         finally:
