@@ -9,7 +9,8 @@ from microos.monitor._event_rules import Backlog, is_falling_behind
 from microos.monitor._findings import Finding, FindingLink, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
 from microos.task._inspector import TaskReading
-from microos.task._summary import TaskCounts
+from microos.task._record import service_of
+from microos.task._summary import ScheduleStatus, TaskCounts
 from microos.task._table import SHARE_OF_FREE_SPACE
 
 QUOTA_WARNING = 0.5
@@ -18,6 +19,9 @@ QUOTA_CRITICAL = 0.99
 
 OVERDUE_TIME = 60.0
 """Seconds by which a tick may be late, which covers the failover of a schedule's instance."""
+
+ABANDONED_WINDOW = 86400.0
+"""Seconds for which a scheduler without workers is reported. After that, it counts as retired."""
 
 FORGOTTEN_WINDOW = 3600.0
 """Seconds for which the loss of a task's ID is reported."""
@@ -207,6 +211,40 @@ def _check_postponed(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
+def _check_abandoned_schedulers(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the scheduler of a Celery application that has lost all its workers."""
+    # Applications share the service `celery`, so `service_down` only notices when all are down.
+    served = {instance.service for instance, _ in snapshot.standings}
+    if "celery" not in served:
+        return
+
+    def own_name(entry: ScheduleStatus) -> str:
+        return entry.name.split(".", 3)[-1]  # What follows `celery.beat.APP.`.
+
+    # A scheduler also stops for good when its application is renamed, or its last entry is deleted.
+    # But then another scheduler has an entry of that name, or the entry's module still has workers.
+    entries = [each for each in snapshot.tasks.schedules if each.scheduler not in ("", each.name)]
+    running = {own_name(each) for each in entries if each.state == "active"}
+    abandoned = {
+        each.scheduler
+        for each in entries
+        if own_name(each) not in running and service_of(each.function) not in served
+    }
+    for each in snapshot.tasks.schedules:
+        is_late = OVERDUE_TIME < snapshot.tasks.now - each.next_tick < ABANDONED_WINDOW
+        if each.name in abandoned and each.state == "stopped" and is_late:
+            yield Finding(
+                check="schedule_overdue",
+                level="warning",
+                kind="task",
+                subject=each.name,
+                problem=f"the scheduler {each.name} has no worker, so none of its entries run",
+                advice="start a worker of its application; if that has been retired, this warning "
+                "ends after a day",
+                since=each.next_tick,
+            )
+
+
 def _check_schedules(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     """Report the active schedules whose next tick is overdue, or whose last one is in the future.
 
@@ -361,6 +399,7 @@ TASK_RULES = (
     _check_remembered_ids,
     _check_postponed,
     _check_schedules,
+    _check_abandoned_schedulers,
     _check_failed_compensations,
     _check_slow_compensations,
     _check_failed_tasks,

@@ -228,3 +228,31 @@ def test_a_scheduler_is_reported_while_it_is_declared_but_silent() -> None:
         assert await found(cluster[1]) == []
 
     run_cluster(scenario, 3, services=lambda _: [beat])
+
+
+@pytest.mark.slow
+def test_a_scheduler_without_workers_is_reported_unless_its_entries_are_obsolete() -> None:
+    def reported(app: str, entry: str, function: str, now: float) -> list[ReportedEntry]:
+        own = ReportedEntry(f"celery.beat.scheduler@{app}", "Scheduler", "", now, now + 30)
+        return [own, ReportedEntry(f"celery.beat.{app}.{entry}", "?", "UTC", 0.0, 0.0, function)]
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        inspector = features_of(cluster[0]).task_inspector
+        now = (await inspector.summarize_all(5.0)).now
+        for entries in (
+            reported("running", "nightly", "celery.new.add", now + 1000),
+            reported("renamed", "nightly", "celery.old.add", now),
+            reported("emptied", "deleted", "celery.new.add", now),
+            reported("retired", "hourly", "celery.retired.add", now - 2 * 86400),
+            reported("down", "hourly", "celery.down.add", now),
+        ):
+            assert await inspector.report_entries(entries[0].name, entries, [], 5.0)
+
+        await cluster.sleep(80.0)
+        assert await found(cluster[1]) == []
+        await cluster.sleep(15.0)
+        assert await found(cluster[1]) == ["schedule_overdue celery.beat.scheduler@down"]
+
+    beat = Service("celery.beat", labels={"scheduler": "celery.beat.scheduler@running"})
+    run_cluster(scenario, 3, services=lambda _: [beat, Service("celery"), Service("celery.new")])
