@@ -346,6 +346,14 @@ def test_django_celery_beat_follows_its_rows_under_a_web_server(new_site: NewSit
         app.conf.beat_max_loop_interval = 0.5
         if os.environ.get("CRASH"):
             crash_at(1, signals.after_task_publish)
+
+        from django.db.models.signals import pre_save
+
+        def edit_while_a_tick_is_saved(sender, instance, **_):
+            if getattr(instance, "no_changes", False):
+                sender.objects.filter(pk=instance.pk).update(description="meanwhile")
+
+        pre_save.connect(edit_while_a_tick_is_saved)
         """,
         *("django", "django-celery-beat", "gunicorn"),
     )
@@ -393,6 +401,7 @@ def test_django_celery_beat_follows_its_rows_under_a_web_server(new_site: NewSit
     )
     wait_ticks(site, "edited", 2)
     assert len(site.journal("tick ")) == 1
+    site.script(models + "assert PeriodicTask.objects.get(name='row').description == 'meanwhile'")
 
 
 def test_a_reload_moves_the_scheduler_although_a_task_keeps_the_old_code_running(
