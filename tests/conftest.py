@@ -230,6 +230,16 @@ def no_node_stays_open() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True, scope="session")
+def no_link_to_temporary_directories(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Remove `pytest-current`. If another run moved it, a reload would take it for a release's."""
+    base = tmp_path_factory.getbasetemp()
+    for parent in base.parents[:2]:  # A worker of xdist is one level deeper.
+        link = parent / "pytest-current"
+        if link.is_symlink() and base.is_relative_to(link.resolve()):
+            link.unlink(missing_ok=True)
+
+
+@pytest.fixture(autouse=True, scope="session")
 def shared_tls_contexts() -> Iterator[None]:
     """Keep httpx from parsing all CA certificates for each client, even one for plain HTTP.
 

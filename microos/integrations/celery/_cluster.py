@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from math import inf
 from typing import Any, TypeVar
 
 from celery import _state
@@ -28,6 +29,12 @@ URL = "microos://"
 
 RETENTION = 30 * 86400.0
 """Seconds for which we keep a revocation, and the parts of a chord that hasn't finished."""
+
+STARTED = "started"
+"""The checkpoint's stage while a task runs. During a report, it is the outcome being reported."""
+
+CONFIRM_INTERVAL = 2.0
+"""Seconds for which a running task trusts its last checkpoint, which is far less than a session."""
 
 RETRY_BACKOFF = Backoff(0.1, 5.0)
 
@@ -86,6 +93,8 @@ class FailedSends:
 
 failed_sends: ContextVar[FailedSends | None] = ContextVar("microos_failed_sends", default=None)
 
+confirmed_at: ContextVar[float] = ContextVar("microos_confirmed_at", default=inf)
+"""When the running task last stored its checkpoint, or infinity unless it has started."""
 
 is_starting_for_tasks = ContextVar("microos_starting_for_tasks", default=False)
 """Whether a process that only runs tasks is sending `worker_init`, or one of its siblings."""
@@ -106,6 +115,7 @@ def with_node(operation: Callable[[Any], T]) -> T:
     failures = 0
     while True:
         try:
+            _require_current_attempt()
             return run_with_node(operation)
         except (UnavailableError, UncertainError) as error:
             attempt = running_attempt.get()
@@ -115,3 +125,16 @@ def with_node(operation: Callable[[Any], T]) -> T:
                 logger.warning("the task %s waits for the cluster: %s", attempt.task.id, error)
         time.sleep(RETRY_BACKOFF.delay(failures))
         failures += 1
+
+
+def _require_current_attempt() -> None:
+    """Raise `LeaseLostError` if the cluster has gone on without the running task.
+
+    A task keeps running while its worker is cut off or hangs, and another worker then reports it as
+    lost. If it went on to store a result and send its successors, it would both fail and succeed.
+    """
+    attempt = running_attempt.get()
+    if time.monotonic() - confirmed_at.get() > CONFIRM_INTERVAL and attempt is not None:
+        if not attempt.has_ended:  # Our own worker is stopping it, so its result still counts.
+            run_with_node(lambda _: attempt.checkpoint(STARTED))
+        confirmed_at.set(time.monotonic())

@@ -57,7 +57,13 @@ from microos.integrations.celery._child import (
     prepare_child,
     soft_limit,
 )
-from microos.integrations.celery._cluster import FailedSends, failed_sends, with_node
+from microos.integrations.celery._cluster import (
+    STARTED,
+    FailedSends,
+    confirmed_at,
+    failed_sends,
+    with_node,
+)
 from microos.integrations.celery._revocations import forget_revocation, revocation_of, revoked_at
 from microos.integrations.celery._routing import id_with_suffix, require_own_task
 from microos.integrations.celery._stored import remove_arguments
@@ -70,9 +76,6 @@ RUNS_MAX = 5
 
 Celery has no limit, so a task that always runs out of memory keeps a worker busy forever.
 """
-
-STARTED = "started"
-"""The checkpoint's stage while a task runs. During a report, it is the outcome being reported."""
 
 TIMED_OUT, CRASHED, INTERRUPTED = "failed", "crashed", "interrupted"
 """The outcomes after which there is another attempt. `TASK_OPTIONS` retries no other failure."""
@@ -129,6 +132,7 @@ def run_message(app: Any, task: Any, envelope: str, body: bytes) -> str:
         return state
     finally:
         failed_sends.reset(token)
+        confirmed_at.set(inf)
         worker_state.task_ready(delivery.request)
         worker_state.revoked.discard(delivery.request.id)  # Or this child would discard its retry.
 
@@ -202,6 +206,7 @@ class _Delivery:
             _fail(self._task, TaskRevokedError("expired" if terminate is None else "revoked"))
         signals.task_received.send(sender=None, request=request)
         self._attempt.checkpoint(STARTED)
+        confirmed_at.set(monotonic())
         # If a report has let the task run again, Celery has rejected this very request.
         self._wants_requeue = False
         request.acknowledged = False

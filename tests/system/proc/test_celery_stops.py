@@ -325,3 +325,51 @@ def test_a_task_outlasts_a_restart_of_the_node_that_holds_the_data(
             site.start("microos", "run", "tasks:app", "--client", **options)
         site.wait_noted("finished invoice")
         assert site.journal("long") == ["started long", "finished long"]
+
+
+LOST_WHILE_RUNNING = """
+@app.task
+def charge():
+    note("child", os.getpid())
+    wait_for("paid")
+
+@app.task
+def ship(_):
+    note("shipped")
+
+@app.task
+def apologize(task_id):
+    note("apologized")
+
+@signals.task_postrun.connect(sender=charge)
+def ended(**_):
+    note("ended")
+"""
+
+
+def test_a_task_that_was_reported_as_lost_does_not_succeed_as_well(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    with running_site(tmp_path, LOST_WHILE_RUNNING) as site:
+        site.environment["MICROOS_SYNC__TTL"] = "3"
+        site.start("microos-node", "--bind", address)
+        eventually(lambda: "node.opened" in site.log, "the node has opened")
+        before = set(site.pids())
+        first, second = (
+            {"MICROOS_SEEDS": address, "MICROOS_DATA_DIR": str(site.path / name)} for name in "ab"
+        )
+        start_worker(site, "--client", **first)
+        site.script("charge.apply_async(task_id='c', link=ship.s(), link_error=apologize.s())")
+        eventually(lambda: site.journal("child"), "the task has started")
+        child = int(site.journal("child")[0].split()[1])
+
+        for pid in set(site.pids()) - before - {child}:
+            os.kill(pid, signal.SIGSTOP)
+        start_worker(site, "--client", **second)
+        site.wait_noted("apologized")
+        site.open_gate("paid")
+        site.wait_noted("ended")
+
+        # One child runs the tasks in order, so this one follows any that the lost task has sent.
+        state = site.script("ship.delay(0).get(30); print(app.AsyncResult('c').state)")
+        assert state == "FAILURE"
+        assert site.journal()[1:] == ["apologized", "ended", "shipped"]
