@@ -442,8 +442,7 @@ class TaskWorker:
             # or Sentry may be initialized only in this process.
             with sentry.isolated(assignment.name):
                 await report_failure(assignment, end)
-            if not end.outcome.is_handled:  # Otherwise, its framework has logged it.
-                self._log(assignment, end)
+            self._log(assignment, end)
         elif end.outcome.is_decline and self._warnings.is_due(assignment.name):
             log_event(
                 self._kernel.runtime.observe,
@@ -508,8 +507,9 @@ class TaskWorker:
             outcome=outcome.kind,
             error=outcome.error,
             trace=assignment.span[:16],
-            traceback=outcome.traceback,
-            exc_info=end.exception,
+            # A framework that has handled the exception has logged its traceback too.
+            traceback="" if outcome.is_handled else outcome.traceback,
+            exc_info=None if outcome.is_handled else end.exception,
         )
 
     async def _wait_reported(self) -> None:
