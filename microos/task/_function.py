@@ -168,7 +168,7 @@ class ResolvedTaskOptions:
     shared_queue: str = ""
     """See `FunctionSpec`. Only the bridge for Celery sets this."""
     must_finish: bool = False
-    """Whether a stop waits for it as long as it can (`shutdown/leases.py`). Also for Celery."""
+    """Whether a stop waits for it as long as it can (`_kernel/shutdown/leases.py`), for Celery."""
 
     def __post_init__(self) -> None:
         """Raise `TypeError` or `ValueError` for the first option that is invalid."""

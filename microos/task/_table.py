@@ -242,9 +242,9 @@ class TaskTable:
     def running(self, key: str, name: str, fence: int) -> TaskRecord | None:
         """Return a function's task, or None unless this is the number of its running attempt."""
         task = self.get(key)
-        if task is None or (task.state, task.name, task.fence) != ("running", name, fence):
+        if task is None or task.state != "running" or task.name != name:
             return None
-        return task
+        return task if task.fence == fence else None
 
     def recall(self, key: str) -> TaskRecord | None:
         """Like `get`, but also make up a record for a task of which only the outcome is left."""

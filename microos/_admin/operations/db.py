@@ -22,11 +22,11 @@ from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, 
 from microos._admin.registry import GROUPS, AdminCaller, http_operation, operation
 from microos._base import limits
 from microos._node.internals import features_of
-from microos.db._table import with_declared_defaults
 from microos.errors import MicroosError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
+    from microos.db._table import Table
 
 GROUPS["db"] = "Query and modify records in the cluster's databases."
 
@@ -148,7 +148,7 @@ async def search(
         microos db search shop orders 'customer__in=["ann", "bob"]'
         microos db search shop orders 'zip="1010"' --order-by total
     """
-    handle = with_declared_defaults(node.db.table(table, database=database))
+    handle = _open_table(node, database, table)
 
     # `limit` may exceed the size of a page. An empty cursor starts at the first record.
     remaining = limit
@@ -177,7 +177,7 @@ async def count(
     Example:
         microos db count shop orders customer=ann
     """
-    handle = with_declared_defaults(node.db.table(table, database=database))
+    handle = _open_table(node, database, table)
     return RecordCount(table, await handle.count(timeout=timeout, **where))
 
 
@@ -336,3 +336,10 @@ async def read_page(
     handle = node.db.table(table, database=database)
     page = await handle.search(limit=PAGE_SIZE, after=after, timeout=timeout)
     return RecordPage(list(page), page.next)
+
+
+def _open_table(node: Node, database: str, table: str) -> Table[Any]:
+    """Return a handle whose searches find the same records as the application's."""
+    from microos.db._table import with_declared_defaults  # The CLI starts without importing trio.
+
+    return with_declared_defaults(node.db.table(table, database=database))

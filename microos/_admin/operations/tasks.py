@@ -577,7 +577,7 @@ def _next_tick(row: Any) -> str:
     ),
 )
 async def schedules(node: Node, *, timeout: float) -> list[ScheduleStatus]:
-    """List the cron schedules and Celery's periodic tasks, and when they are next due.
+    """List the cron schedules and periodic tasks, and when each is due.
 
     A schedule is `stopped` while its service is down, and `removed` if the service runs without
     it. A Celery scheduler has a row too, which is due when it should next report. Times are

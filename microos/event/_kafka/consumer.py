@@ -17,7 +17,7 @@ The handler also has a `LogConsumer`, its *log consumer*. That one registers the
 with the cluster, and delivers whatever is in the cluster's own log: platform events, dead letters,
 and events from before the move to Kafka. Failing events are reported to the same state machine, so
 that operators list, retry and skip them in the usual way. A retried dead letter comes through the
-log, and `key_locks.py` keeps it from overlapping with Kafka's events of its key.
+log, and `event/_groups/key_locks.py` keeps it from overlapping with Kafka's events of its key.
 
 Kafka divides partitions evenly among a group's members, so a consumer stays out of Kafka's group
 for as long as the cluster passes over its log consumer.

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from microos._base.process import platform
-from tests.api.integrations.test_dedicated_workers import DJANGO, RUN, SUPERVISED, Deployment
-from tests.api.integrations.test_dedicated_workers import site as site
+from tests.api.integrations.deployments import DJANGO, RUN, SUPERVISED, Deployment
+from tests.api.integrations.deployments import site as site
 from tests.support.celery_sites import running_site
 from tests.support.environments import environment_with
 from tests.support.processes import TIMEOUT, eventually

@@ -1274,8 +1274,8 @@ PLANTED_BUGS = (
     PlantedBug(
         name="stores-a-step-of-an-earlier-attempt",
         breaks="The fencing number of a step is ignored.",
-        module="microos.task._sagas",
-        text="return task if task.fence == request.fence else None",
+        module="microos.task._table",
+        text="return task if task.fence == fence else None",
         replacement="return task",
         scenario="sagas",
         violates=("safety saga.stale",),
@@ -1283,7 +1283,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="stores-a-step-of-a-cancelled-attempt",
         breaks="An attempt can still store steps and compensations after it has been cancelled.",
-        module="microos.task._sagas",
+        module="microos.task._table",
         text=' or task.state != "running"',
         replacement="",
         scenario="sagas",

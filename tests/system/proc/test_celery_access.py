@@ -15,7 +15,7 @@ import pytest
 
 from microos import Settings, blocking
 from tests.support.processes import TIMEOUT, eventually, free_port
-from tests.system.proc.test_celery import Site
+from tests.system.proc.celery_shop_site import Site
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 

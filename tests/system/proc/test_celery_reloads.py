@@ -10,7 +10,7 @@ import pytest
 from microos.testing import free_port
 from tests.support.celery_sites import running_site
 from tests.support.processes import TIMEOUT
-from tests.system.proc.test_celery_status import use_django
+from tests.system.proc.celery_django import use_django
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 

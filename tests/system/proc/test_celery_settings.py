@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import eventually
-from tests.system.proc.test_celery import Site
+from tests.system.proc.celery_shop_site import Site
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 

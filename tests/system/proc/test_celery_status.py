@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from tests.support.celery_sites import Site, on_both, running_site
-from tests.support.environments import environment_with
 from tests.support.processes import TIMEOUT, eventually, free_port
+from tests.system.proc.celery_django import use_django
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow]
 
@@ -252,14 +252,6 @@ def test_receivers_that_block_or_raise_do_no_harm(tmp_path: Path) -> None:
         eventually(lambda: not site.pids(), "all processes have exited")
 
 
-SETTINGS = """
-import tasks
-
-SECRET_KEY = "secret"
-ALLOWED_HOSTS = ["*"]
-INSTALLED_APPS = ["microos.integrations.django"]
-"""
-
 HEALTH = """
 import django
 from health_check.exceptions import ServiceUnavailable
@@ -272,14 +264,6 @@ try:
 except ServiceUnavailable as error:
     print(error.message)
 """
-
-
-def use_django(site: Site, *more: str) -> None:
-    (site.path / "settings.py").write_text(SETTINGS)
-    packages = ("microos[cli,celery]", "django", "gunicorn", *more)
-    python_path = site.environment["PYTHONPATH"]
-    site.environment |= environment_with(*packages).variables
-    site.environment |= {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": python_path}
 
 
 @pytest.mark.parametrize("host", ["microos run", "microos_worker", "gunicorn"])

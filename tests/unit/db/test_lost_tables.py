@@ -2,51 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager, closing
+from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 import trio
 
 import microos
-from microos.db import Table
 from microos.db import _service as service
 from microos.db._sql import SQLBackend
 from microos.errors import RejectedError, UnavailableError
 from tests.support.processes import eventually
 from tests.support.servers.databases import running, running_pgbouncer, running_standby
 from tests.support.servers.tcp_proxy import TcpProxy
-from tests.support.shared_database import cursor_of
+from tests.unit.db.served import SERVERS, execute, serving, value_of
 
 pytestmark = pytest.mark.slow
-
-SERVERS = [pytest.param(name, marks=pytest.mark.srv) for name in ("postgresql", "mariadb")]
-
-
-@asynccontextmanager
-async def serving(url: str) -> AsyncIterator[tuple[microos.Node, Table[int]]]:
-    async with microos.open() as node:
-        await node.wait_ready()
-        await node.db.serve("shop", url)
-        yield node, node.db.table("stock", int, database="shop")
-
-
-def execute(url: str, statement: str) -> Any:
-    with closing(SQLBackend(url, 1)) as backend, cursor_of(backend) as cursor:
-        cursor.execute(statement)
-        return cursor.fetchall() if cursor.description else None
 
 
 def port_of(url: str) -> int:
     return urlsplit(url).port or 0
-
-
-async def value_of(stock: Table[int]) -> int | None:
-    record = await stock.read("book")
-    return None if record is None else record.value
 
 
 @pytest.mark.guarantee("databases", "Lost tables")

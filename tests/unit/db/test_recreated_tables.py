@@ -19,7 +19,7 @@ from microos.db._sql import SQLBackend
 from microos.errors import UnavailableError
 from tests.support.servers.databases import running
 from tests.support.servers.index_templates import rest
-from tests.unit.db.test_lost_tables import SERVERS, execute, serving, value_of
+from tests.unit.db.served import SERVERS, execute, serving, value_of
 
 pytestmark = pytest.mark.slow
 
