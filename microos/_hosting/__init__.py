@@ -15,6 +15,7 @@ below it.
 | `shared_directory.py` | Makes a process the member of its data directory, or a client of it. |
 | `directory_client.py` | Finds a node on this machine through its control socket. |
 | `companions/` | The agent, and how workers start it and the task runner. |
+| `deployment_checks.py` | Warns of a site that has left its data, or stayed in an old release. |
 | `host.py` | Runs a node on the real clock, network and disk. |
 | `destination.py` | Decides which cluster a process joins, and in which role. |
 | `isolation.py` | Keeps a test's nodes out of the cluster of a running application. |
