@@ -308,9 +308,6 @@ class ShutdownSequence:
             await self._wait_for_work(handovers, started_at + self.grace_period)
             self._members.adverts.set_stage("drained")
             give_up_reason = await self._wait_for_data(handovers)
-            for name, save in self._savers.items():
-                if await save(self._last_step_deadline()):
-                    handovers.discard(name)
 
         if give_up_reason is None:
             # `abort` has cancelled the waits, so the last poll is out of date, if there was one.
@@ -330,10 +327,16 @@ class ShutdownSequence:
                     await work_ended.wait()
 
     async def _wait_for_data(self, handovers: HandoverTracker) -> str:
-        """Poll the handovers, and return why the wait was cut short, or an empty string."""
+        """Poll the handovers and run the savers. Return why the wait was cut short, if it was."""
+        savers = dict(self._savers)
         while True:
-            handovers.poll(self._clock.now())
-            reason = handovers.reason_to_give_up(self._clock.now())
+            now = self._clock.now()
+            handovers.poll(now)
+            reason = handovers.reason_to_give_up(now)
+            for name in list(savers):
+                if reason or handovers.is_time_to_save(name, now):
+                    is_saved = await savers.pop(name)(self._last_step_deadline())
+                    handovers.end(name, now, is_saved=is_saved)
             if reason or not handovers.is_pending:
                 return reason
             await self._clock.sleep(POLL_INTERVAL)

@@ -205,7 +205,8 @@ def _backlog_of_own_slots(kernel: Kernel, core: StoreCore, slots: int) -> Handov
 
     # If nobody can take the slots, keep serving them to the stopping nodes that may still use them.
     is_final = _is_final_pair(kernel, core)
-    is_stranded = _should_save_instead(kernel)
+    can_be_saved = _can_save(kernel)
+    is_stranded = can_be_saved and _is_stranded(kernel)
     has_no_taker = is_final or is_stranded or not recipients_of(kernel)
     working = _still_working(kernel) if has_no_taker else []
     if working:
@@ -217,21 +218,30 @@ def _backlog_of_own_slots(kernel: Kernel, core: StoreCore, slots: int) -> Handov
             obstacle=f"still finishing their work: {', '.join(map(core.name_of, working))}",
             is_at_risk=store.has_application_data and not is_final,
             is_in_use=True,
+            can_be_saved=can_be_saved,
         )
     backlog = _transfer_backlog(kernel, core, slots, description)
-    return replace(backlog, has_recipient=False) if backlog and is_stranded else backlog
+    if backlog is None:
+        return None
+    return replace(backlog, has_recipient=not has_no_taker, can_be_saved=can_be_saved)
 
 
-def _should_save_instead(kernel: Kernel) -> bool:
+def _can_save(kernel: Kernel) -> bool:
+    """Return whether this node can save its replicas, and is expected to return with them."""
+    settings = kernel.settings
+    has_file = settings.data_dir is not None and settings.kv.mirror
+    return has_file and not kernel.members.adverts.own.is_last_run
+
+
+def _is_stranded(kernel: Kernel) -> bool:
     """Return whether the cluster is stopping, and only a silent node could let a handover end.
 
     If we waited for that node, our supervisor might kill us before we had saved the keys. It may
     only be cut off, but a saved replica is as safe as a paused one. Nodes that have gone silent
-    count as staying, so a partition alone never ends a handover, as in a rolling restart.
+    count as staying, so a rolling restart still waits out a brief partition.
     """
-    settings, log = kernel.settings, kernel.log
-    can_save = settings.data_dir is not None and settings.kv.mirror
-    if not can_save or not log.configuration.voters or log.staying_voters_have_quorum():
+    log = kernel.log
+    if not log.configuration.voters or log.staying_voters_have_quorum():
         return False
     if all(view.state != "alive" for view in recipients_of(kernel)):
         return True

@@ -42,6 +42,9 @@ GAPS = {"together": (0.0,), "overlapping": (0.05, 0.3, 0.7, 1.5, 2.5), "in turn"
 KILL_AFTER = 10.0
 """Seconds that Docker gives a process to stop."""
 
+SAVED_WITHIN = 23.0
+"""Seconds in which a stop with no work left saves its keys, since Kubernetes kills it after 30."""
+
 INTERRUPTIONS = ("stop all", "stop one", "crash one", "crash all")
 
 
@@ -225,8 +228,7 @@ def test_machines_that_stay_off_delay_the_keys_briefly_and_bring_back_nothing_ol
 ) -> None:
     async def scenario(sessions: Sessions) -> None:
         returning, order = sessions.shuffled(), sessions.shuffled()
-        # The last two of five stop without a quorum. For all that the log says, they may still be
-        # serving the keys, so the ring has to wait for one of them.
+        # If the last two of five stay off, the ring has to wait, as the next two tests show.
         if set(returning[:absent]) == set(order[-2:]):
             returning.reverse()
         await sessions.stop(order, how)
@@ -237,6 +239,54 @@ def test_machines_that_stay_off_delay_the_keys_briefly_and_bring_back_nothing_ol
         await sessions.go_on(may_lose=absent > 1)
 
     run(scenario, size, seed)
+
+
+@pytest.mark.guarantee("stopping-every-machine", "Late machines")
+def test_the_last_two_of_five_are_awaited_because_they_may_still_be_serving(seed: int) -> None:
+    async def scenario(sessions: Sessions) -> None:
+        cluster = sessions.cluster
+        order = sessions.shuffled()
+        first, last = order[:3], order[3:]
+        await sessions.stop(first, "in turn")
+        cluster.partition(first, last)  # The first three can't tell this from two more stops.
+        cluster.departed.clear()
+        for number in first:
+            await cluster.open(number)
+        await cluster.sleep(4 * SETTINGS.ring.replace_after)
+
+        # Only one side serves the keys, so none of its writes is lost.
+        await sessions.change(KEYS)
+        await sessions.check()
+        with pytest.raises(NoQuorumError):
+            await cluster[first[0]].kv.bucket("sessions", int).get(KEYS[0])
+        cluster.heal()
+        sessions.running.extend(first)
+        await cluster.ready(60.0)
+        await sessions.go_on()
+
+    run(scenario, 5, seed)
+
+
+@pytest.mark.guarantee("stopping-every-machine", "Late machines")
+def test_the_last_two_of_five_stay_off_are_removed_and_bring_back_nothing_old(seed: int) -> None:
+    async def scenario(sessions: Sessions) -> None:
+        cluster = sessions.cluster
+        order = sessions.shuffled()
+        absent = [cluster[number].id for number in order[3:]]
+        await sessions.stop(order, "in turn")
+        await sessions.start(order[:3], gap_max=0.0)
+        await cluster.sleep(2 * SETTINGS.ring.replace_after)
+        node = cluster[order[0]]
+        with pytest.raises(NoQuorumError, match="force-remove"):
+            await node.kv.bucket("sessions", int).get(KEYS[0])
+
+        for node_id in absent:
+            await node.kv.force_remove(node_id)
+        await sessions.go_on(may_lose=True)
+        await sessions.start(order[3:])
+        await sessions.go_on(may_lose=True)
+
+    run(scenario, 5, seed)
 
 
 @pytest.mark.guarantee("stopping-every-machine", "Crashes")
@@ -279,6 +329,51 @@ def test_a_silent_machine_does_not_keep_the_others_from_saving_their_keys(
         await sessions.go_on()
 
     run(scenario, size, seed)
+
+
+@pytest.mark.parametrize(("silent_one", "limit"), [("voter", SAVED_WITHIN), ("other", KILL_AFTER)])
+def test_one_of_two_machines_saves_its_keys_in_time_if_the_other_is_silent(
+    seed: int, silent_one: str, limit: float
+) -> None:
+    async def scenario(sessions: Sessions) -> None:
+        cluster = sessions.cluster
+        silent, stopping = sorted(range(2), key=lambda number: number != cluster.leader())
+        if silent_one == "other":
+            silent, stopping = stopping, silent
+        for _ in range(40):  # The handover of these events stalls too.
+            await cluster[stopping].events.topic("photo.taken", bytes).publish(bytes(100_000))
+        cluster.partition([silent], [stopping])
+        sessions.crash(silent)
+
+        async def stop() -> None:
+            with suppress(ShutdownError):
+                await sessions.stop([stopping], "in turn")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stop)
+            await cluster.wait_until(lambda: bool(cluster.logged("kv.keys_saved")), limit)
+        cluster.heal()
+        await sessions.start([silent, stopping])
+        await sessions.go_on()
+
+    run(scenario, 2, seed)
+
+
+def test_a_machine_that_leaves_for_good_waits_out_a_partition_to_hand_over(seed: int) -> None:
+    async def scenario(sessions: Sessions) -> None:
+        cluster = sessions.cluster
+        voter, other = sorted(range(2), key=lambda number: number != cluster.leader())
+        cluster.partition([voter], [other])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sessions.stop, [voter], "in turn")
+            await cluster.sleep(0.001)
+            cluster.departed.clear()  # The machine that is cut off can only take it for dead.
+            await cluster.sleep(8.0)
+            assert not cluster.logged("kv.keys_saved")
+            cluster.heal()
+        await sessions.go_on()
+
+    run(scenario, 2, seed, SETTINGS.replace(leave_on_stop=True))
 
 
 def test_a_slot_is_fenced_if_one_owner_has_saved_one_is_silent_and_one_runs(seed: int) -> None:
