@@ -145,8 +145,8 @@ test-all: $(READY) $(VENV)/group-test-all
 coverage: $(READY) $(VENV)/group-coverage
 	$(PYTEST) -m "not ($(HEAVY))" --cov --cov-report=term --cov-report=html
 
-# mypy also checks the tests, so it needs everything that they import.
-lint: $(READY) $(VENV)/group-test-all $(VENV)/group-format $(VENV)/group-types node_modules/ready
+# mypy needs the libraries that the integrations import.
+lint: $(READY) $(VENV)/group-format $(VENV)/group-types node_modules/ready
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/codespell

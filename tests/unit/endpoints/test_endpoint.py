@@ -61,8 +61,8 @@ MAP = {"id": "o1", "card": "visa", "total_cents": 3}
 # Functions that can't be endpoints.
 
 
-async def untyped(order, count: int) -> None: ...  # type: ignore[no-untyped-def] # noqa: ANN001
-async def untyped_result(count: int): ...  # type: ignore[no-untyped-def] # noqa: ANN201
+async def untyped(order, count: int) -> None: ...  # type: ignore[no-untyped-def]
+async def untyped_result(count: int): ...  # type: ignore[no-untyped-def]
 async def many(*orders: Order) -> None: ...
 async def named(**orders: Order) -> None: ...
 async def either(what: Order | Receipt) -> None: ...
