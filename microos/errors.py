@@ -237,7 +237,8 @@ class UncertainError(MicroosError):
     """The request was sent but no response arrived, so it may or may not have taken effect.
 
     Retry only if the operation is idempotent. `reason` is `deadline`, `connection_lost`,
-    `interrupted`, or `idle` for a stream that wasn't read in time.
+    `interrupted`, `idle` for a stream that wasn't read in time, or `refused` if Kafka has rejected
+    an event that may have been sent more than once. Retrying that one unchanged won't help.
 
     Example:
         >>> charge = microos.remote("billing.charge", returns=str)

@@ -42,7 +42,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.event._record import EventRecord, decode_record
-from microos.event._writer import TIMEOUT, EventWriter
+from microos.event._writer import TIMEOUT, EventWriter, is_refusal
 
 SCHEMA = TableDefinition("microos_outbox", {"topic": "text"})
 
@@ -165,7 +165,9 @@ async def _relay_one_by_one(
             continue  # This event must not overtake the one that was rejected.
         try:
             await _publish(store, writer, [row])
-        except (RejectedError, RemoteProtocolError) as error:
+        except MicroosError as error:
+            if not (is_refusal(error) or isinstance(error, RemoteProtocolError)):
+                raise
             rejected.errors[topic] = RejectedError(
                 f"the outbox row with the ID {row.id!r} is holding up its topic; "
                 f"resolve this error, or delete the row: {error}"

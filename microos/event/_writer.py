@@ -65,6 +65,12 @@ TRACED_IDS_MAX = 25
 """The number of event IDs that the span of a batch lists."""
 
 
+def is_refusal(error: MicroosError) -> bool:
+    """Return whether publishing the same events again would fail too, whatever has been stored."""
+    is_by_broker = isinstance(error, UncertainError) and error.reason == "refused"
+    return is_by_broker or isinstance(error, RejectedError)
+
+
 class Appended(msgspec.Struct, frozen=True, gc=False):
     """The positions and IDs of newly stored events, in the order of their records."""
 
@@ -305,7 +311,9 @@ class EventWriter:
             copy = msgspec.structs.replace(record, time=int(self._clock.wall() * 1e6))
             try:
                 await self._broker.publish([copy], TIMEOUT)
-            except RejectedError as error:
+            except MicroosError as error:
+                if not is_refusal(error):
+                    raise
                 # We may have no right to write beside another team's topic. That must not block
                 # the event's key, since the dead letter itself is stored.
                 log_event(
@@ -314,7 +322,7 @@ class EventWriter:
                     "messages.message_failed",
                     subscriber=record.metadata[FAILED_GROUP],
                     topic=source,
-                    error=f"the dead letter has no copy in {self._broker.name}: {error}",
+                    error=f"{self._broker.name} has refused the dead letter's copy: {error}",
                 )
         return appended.positions[0]
 

@@ -22,9 +22,9 @@ from microos._base.telemetry.span_recorder import INTERNAL
 from microos._base.values.times import Duration, Instant
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.batches import in_batches
-from microos.errors import LimitError, MicroosError, OverloadedError, RejectedError, UncertainError
+from microos.errors import LimitError, MicroosError, OverloadedError, UncertainError
 from microos.event._record import EventRecord, decode_record
-from microos.event._writer import EventWriter
+from microos.event._writer import EventWriter, is_refusal
 from microos.task._commands import NO_ROOM, DelayEvent, SettleDelayedEvents, TaskVerdicts
 from microos.task._record import TaskRecord, topic_of
 from microos.task._state_machine import TaskStateMachine
@@ -180,7 +180,9 @@ class DelayedEventPublisher:
         try:
             await self._writer.append(topics[0], records, TIMEOUT, is_republished=True)
             return events
-        except (RejectedError, OverloadedError) as error:
+        except MicroosError as error:
+            if not (is_refusal(error) or isinstance(error, OverloadedError)):
+                raise
             self._warn(error)
         return await self._publish_parts(events, topics)
 

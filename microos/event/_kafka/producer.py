@@ -4,13 +4,13 @@
        ▲                                                                  │ delivery reports
        └─────────────── one wakeup per batch ─── polling thread ◀─────────┘
 
-A record that has entered the queue can't be withdrawn, so any failure from then on is uncertain
-unless the broker rejected it. During an outage, `publish` therefore fails before queueing.
+A record that has entered the queue can't be withdrawn, so any failure from then on is uncertain.
+During an outage, `publish` therefore fails before queueing.
 
-Even a rejection may be uncertain. If a response is lost, librdkafka resends the record, and only
-reports the last attempt. The broker checks permissions and sizes before it looks for duplicates, so
-it can reject a record that it has stored. We only believe a rejection that came promptly, and if no
-connection has been lost lately.
+That includes the broker's rejections. If a response is lost, librdkafka resends the record, and
+only reports the last attempt. The broker checks permissions and sizes before it looks for
+duplicates, so it can reject a record that it has stored. librdkafka knows whether that is possible
+(`rd_kafka_message_status`), but its Python binding doesn't tell.
 
 Records go straight from the caller's event loop or thread into the queue. The node's thread only
 takes part to create a topic or to ping Kafka during an outage.
@@ -37,7 +37,6 @@ from microos._kernel.calls.data_path import DataPath
 from microos._kernel.execution.scheduler import Scheduler, TrioScheduler, Waiter
 from microos._kernel.kernel import Kernel
 from microos.errors import (
-    LimitError,
     MicroosError,
     OverloadedError,
     RejectedError,
@@ -55,12 +54,6 @@ from microos.event._kafka.records import base_position, to_kafka
 from microos.event._record import EventRecord
 from microos.settings._kafka_url import LEGAL_TOPIC
 
-PROMPT_REJECTION = 3.0
-"""Seconds after which a rejection may be that of a resend, although no connection was lost."""
-
-REPEAT_SILENCE = 30.0
-"""Seconds after a lost connection during which librdkafka doesn't log another loss of that kind."""
-
 
 class _PublishCall(msgspec.Struct, eq=False):
     """One call to `publish`, and its delivery reports."""
@@ -77,20 +70,6 @@ class _PublishCall(msgspec.Struct, eq=False):
     """The error in a delivery report. It is only a rejection if all of them are."""
     aborted_by: Exception | None = None
     """Why the call ended without its delivery reports, unless it timed out."""
-
-
-class _ConnectionLosses:
-    """Notes when a connection was last lost, which librdkafka only reports to a logger."""
-
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        self.latest = -inf
-
-    def log(self, level: int, template: str, facility: str, *arguments: str) -> None:
-        # A connection that never opened, such as one to a broker that is down, carried no record.
-        never_opened = any("in state CONNECT" in each for each in arguments)
-        if facility in ("FAIL", "REQTMOUT") and not never_opened:
-            self.latest = self._now()
 
 
 class _LoopCalls:
@@ -171,7 +150,6 @@ class KafkaProducer:
         self._known_topics: set[str] = set()
         """The topics that are known to exist."""
         self._preparing = trio.StrictFIFOLock()
-        self._losses = _ConnectionLosses(self._clock.now)
         self._is_down = False
         self._ping_at = -inf
         """During an outage, callers fail with `_ping_error` until the next ping is due."""
@@ -219,7 +197,6 @@ class KafkaProducer:
         if calls is None:
             calls = _LoopCalls(scheduler, self._queue, on_idle=partial(self._loops.pop, scheduler))
             self._loops[scheduler] = calls
-        queued_at = self._clock.now()
         calls.add(call)
         try:
             await done.wait(do_nothing)  # Queued records can't be withdrawn on cancellation.
@@ -231,9 +208,7 @@ class KafkaProducer:
         has_timed_out = call.unreported > 0
         if has_timed_out or call.report_error is not None:
             self._known_topics -= topics  # Somebody may have deleted them.
-            is_slow = self._clock.now() - queued_at > PROMPT_REJECTION
-            may_be_resent = is_slow or self._losses.latest > queued_at - REPEAT_SILENCE
-            raise self._not_delivered(call, timeout, may_be_resent=may_be_resent)
+            raise self._not_delivered(call, timeout)
         return call.positions
 
     def _queue(self, call: _PublishCall) -> None:
@@ -252,20 +227,19 @@ class KafkaProducer:
             except (BufferError, KafkaException) as error:
                 raise self._not_queued(error, index) from None
 
-    def _not_delivered(
-        self, call: _PublishCall, timeout: float, *, may_be_resent: bool
-    ) -> MicroosError:
+    def _not_delivered(self, call: _PublishCall, timeout: float) -> UncertainError:
         if call.unreported or call.report_error is None:
             # A hung broker keeps its connections open, so only a timeout reveals it.
             self._is_down = True
             return _uncertain(f"no response within {timeout:g} s", "deadline")
-        if self._is_rejection(call.report_error) and not may_be_resent and not any(call.positions):
-            return self._cluster.translate(call.report_error)
+        if self._is_rejection(call.report_error):
+            rejection = self._cluster.translate(call.report_error)
+            return _uncertain(str(rejection).removeprefix("event.backend: "), "refused")
         return _uncertain(self._cluster.describe(call.report_error), "connection_lost")
 
     def _is_rejection(self, error: KafkaError) -> bool:
-        """Return whether an error proves that the broker didn't store a record in this attempt."""
-        return isinstance(self._cluster.translate(error), RejectedError | LimitError)
+        """Return whether the broker has refused a record, and would refuse it again."""
+        return isinstance(self._cluster.translate(error), RejectedError)
 
     async def _prepare_by(self, deadline: float, topics: set[str], timeout: float) -> Producer:
         """Like `_prepare`, but fail at the deadline. `timeout` is only for the error message."""
@@ -330,9 +304,7 @@ class KafkaProducer:
         def on_error(error: KafkaError) -> None:
             self._is_down |= error.code() == KafkaError._ALL_BROKERS_DOWN
 
-        options = self._cluster.producer_options()
-        options |= {"error_cb": on_error, "logger": self._losses, "log_level": 6}
-        options["log.connection.close"] = True  # A URL may turn it off, which would hide losses.
+        options = self._cluster.producer_options() | {"error_cb": on_error}
         producer = self._producer = Producer(options)
         arguments = producer, trio.lowlevel.current_trio_token()
         threading.Thread(None, self._poll, "microos-kafka-producer", arguments, daemon=True).start()

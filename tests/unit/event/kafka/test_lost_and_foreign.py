@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import socket
 import time
 from collections.abc import Iterator, Mapping
@@ -10,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from socket import AF_INET, SOCK_STREAM
-from threading import Event, Timer
+from threading import Event
 from typing import Any
 
 import msgspec
@@ -27,13 +26,12 @@ from confluent_kafka.cimpl import NewTopic
 import microos
 from microos import blocking
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
-from microos.event._kafka.producer import PROMPT_REJECTION
 from microos.event._kafka.progress import origin_of, to_commit
 from microos.event._kafka.reader import DISCOVERY_INTERVAL
 from microos.event._kafka.records import to_kafka
 from microos.event._record import EventRecord
 from microos.settings._kafka_url import parse_url
-from tests.support.processes import eventually, suspend
+from tests.support.processes import eventually
 from tests.support.servers.kafka import KafkaServer
 
 pytestmark = pytest.mark.slow
@@ -225,22 +223,39 @@ def test_a_dead_letter_whose_copy_is_rejected_is_still_listed(server: Kafka) -> 
         eventually(lambda: node.events.dead_letters("mail"), "it is listed", timeout=PATIENCE)
 
 
-def test_a_rejection_is_uncertain_if_there_was_time_for_a_resend(
-    server: Kafka, kafka_server: KafkaServer
+def test_a_rejection_by_the_broker_never_claims_that_nothing_was_stored(
+    server: Kafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    class ResendingProducer(Producer):
+        """Stores a record, and reports what a broker says to a resend once an ACL has changed."""
+
+        def produce(self, *arguments: Any, **options: Any) -> None:
+            report = options.pop("on_delivery")
+            denial = KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED)
+            options["on_delivery"] = lambda error, message: report(error or denial, message)
+            super().produce(*arguments, **options)
+
+    monkeypatch.setattr("microos.event._kafka.producer.Producer", ResendingProducer)
     server.create(TOPIC, {"max.message.bytes": "1000"})
     with server.open() as node:
         topic = node.events.topic(TOPIC)
-        topic.publish("small", timeout=PATIENCE)
-        with pytest.raises(microos.LimitError):
-            topic.publish("large" * 1000, timeout=PATIENCE)
-        topic.publish("small", timeout=PATIENCE)  # After a failure, this looks the topic up again.
+        for value, advice in [("small", "ACLs"), ("large" * 1000, "max.message.bytes")]:
+            with pytest.raises(microos.UncertainError, match=advice) as raised:
+                topic.publish(value, timeout=PATIENCE)
+            assert raised.value.reason == "refused"
+        with topic.subscribe(since=0) as events:
+            assert next(events).value == "small"
 
-        process = kafka_server.process
-        suspend(process.pid)
-        Timer(PROMPT_REJECTION + 0.5, process.send_signal, [signal.SIGCONT]).start()
-        with pytest.raises(microos.UncertainError, match="too large"):
-            topic.publish("large" * 1000, timeout=PATIENCE)
+
+def test_an_outbox_row_that_the_broker_refuses_holds_up_no_other_topic(server: Kafka) -> None:
+    mailer = Mailer("order.paid")
+    server.create(TOPIC, {"max.message.bytes": "1000"})
+    with server.open(mailer.service) as node:
+        node.db.serve("shop", "sqlite://")
+        orders = node.db.table("orders", dict, database="shop")
+        orders.put("a", {}, publish={TOPIC: "large" * 1000})
+        orders.put("b", {}, publish={"order.paid": 1})
+        mailer.wait_for(1)
 
 
 @pytest.mark.parametrize("step", [1, -1])
