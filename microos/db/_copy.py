@@ -4,9 +4,10 @@ The target's catalog marks the copy as unfinished before the first record arrive
 copy has been verified. No node uses a database with that mark, so all records in it are ours, and
 another attempt may discard them.
 
-A copy's ID is that of its source, followed by a dot and a random suffix. The cluster lets such a
-successor take over its source's name, and from then on refuses the source (`db/_service.py`). Until
-then, the source can still be served, so a copy can also be a backup.
+A copy's ID is that of its source, followed by a dot and a suffix. The cluster lets such a successor
+take over its source's name, unless the source has taken a write since (`db/_copy_fence.py`), and
+from then on refuses the source (`db/_service.py`). Until then, the source can still be served, so a
+copy can also be a backup.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from microos.db._backend import (
     url_text,
 )
 from microos.db._catalog import UNFINISHED_COPY, Catalog, batches, is_copy_of, pages
-from microos.db._copy_fence import closed_to_writers, note_copy
+from microos.db._copy_fence import announce_copy, closed_to_writers, id_of_copy
 from microos.db._fields import IndexedFields
 from microos.db._outbox import OWNER_ROW
 from microos.db._outbox import SCHEMA as OUTBOX
@@ -41,8 +42,8 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
     """Copy all tables of a database into an empty one, and return the number of records in each.
 
     Records keep their versions, timestamps and TTLs, and unpublished events are copied too. The
-    cluster accepts the copy under the source's name. Once it has served the copy, it refuses the
-    source, until you call `Databases.deregister`.
+    cluster accepts the copy under the source's name, unless the source has been written to since.
+    Once it has served the copy, it refuses the source. `Databases.deregister` overrides both.
 
     This function blocks, needs no node, and raises the drivers' exceptions if a database fails.
     Stop every node that serves the source first. If the copy fails or is interrupted, the target
@@ -93,9 +94,9 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
                 copied[name].add(rows)
         old_catalog.copy_row(OWNER_ROW, catalog)
 
-        with _verified(old, old_catalog, new, tables, copied):
+        with _verified(old, old_catalog, new, tables, copied) as number:
             # Assign the ID last, so that the cluster never takes an incomplete copy.
-            target_id = new.identify(f"{source_id}.{os.urandom(4).hex()}")
+            target_id = new.identify(id_of_copy(source_id, number))
             catalog.delete(mark)
         if not is_copy_of(target_id, source_id):
             raise ConflictError(
@@ -185,8 +186,8 @@ def _verified(
     new: DatabaseBackend,
     tables: Mapping[str, FieldKinds],
     copied: Mapping[str, _Checksum],
-) -> Iterator[None]:
-    """Raise unless both databases have the rows that were copied, and then run the block.
+) -> Iterator[int | None]:
+    """Raise unless both databases have the rows that were copied, and yield the copy's number.
 
     Pages aren't read from one snapshot, so a writer's changes may be missing, or partly there.
     Versions never repeat, so if a second pass agrees, nothing changed between the two. A pass
@@ -205,18 +206,19 @@ def _verified(
         raise _target_in_use()
 
     if not hasattr(old, "freeze"):
-        with closed_to_writers(old_catalog) as require_closed:
+        with closed_to_writers(old_catalog) as (number, require_closed):
             if not is_as_copied(old) or _tables_to_copy(old, new) != tables:
                 raise _source_changed()
             require_closed()
-            yield
+            yield number
         return
 
     # A SQL source makes writers wait. To keep that short, its last pass only adds up the rows.
     if not is_as_copied(old):
         raise _source_changed()
+    announced = None
     try:
-        note_copy(old_catalog)
+        announced = announce_copy(old_catalog)
     except Exception as error:
         # A source that we may only read can still be copied. If it is down, `freeze` says so.
         if old.classify_error(error) in (UncertainError, None):
@@ -225,7 +227,7 @@ def _verified(
     with old.freeze(list(tables)) as totals:
         if totals != expected or _tables_to_copy(old, new) != tables:
             raise _source_changed()
-        yield
+        yield announced
 
 
 def _source_changed() -> ConflictError:

@@ -6,49 +6,65 @@ writers look at it. They trust one look for `INTERVAL` seconds, which the copy w
 may be delayed for any time on its way, so it is only acknowledged if such a look is still valid
 once it has been applied.
 
-The row stays when the source is open again. It then says that a copy exists, which may have taken
-over the source's name (`db/_service.py`).
+The row also counts the copies. A node may go on serving the source after a copy has succeeded, and
+that copy must not take over the source's name without the node's writes. So each copy has its
+number in its ID, and a write is only acknowledged once the cluster has recorded that the copies up
+to the number that the writer has seen are outdated (`db/_service.py`).
 
 All functions block.
 """
 
 from __future__ import annotations
 
-import json
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 
+import msgspec
+
+from microos.db._backend import StoredRow
 from microos.db._catalog import Catalog
 from microos.errors import ConflictError
 
 ROW = "copied"
 
-OPEN = "null"
-"""The row's data, unless it is the token of the copy that has closed the source."""
-
 INTERVAL = 1.0
 """Seconds for which a writer relies on having found the source open."""
 
 
+class _State(msgspec.Struct, frozen=True):
+    """The row's data."""
+
+    copies: int = 0
+    """The number of the latest copy that has reached its last check."""
+    closed_by: str | None = None
+    """The token of the copy that keeps the writers out."""
+
+
 class CopyFence:
-    """Tells a database's writers whether a copy has closed it."""
+    """Tells a database's writers whether a copy has closed it, and how many copies there are."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._open_until = -inf
+        self._updating = threading.Lock()
+        self.copies = 0
+        """The highest number of a copy that `is_closed` has seen."""
 
     def is_closed(self) -> bool:
         # The interval starts before the read, because the response may be delayed.
         now = time.monotonic()
         if now < self._open_until:
             return False
-        row = self._catalog.read(ROW)
-        if row is not None and row.data != OPEN:
+        state = _state_of(self._catalog.read(ROW))
+        if state.closed_by is not None:
             return True
-        self._open_until = now + INTERVAL
+        with self._updating:
+            self.copies = max(self.copies, state.copies)
+            self._open_until = now + INTERVAL
         return False
 
 
@@ -56,19 +72,39 @@ def has_been_copied(catalog: Catalog) -> bool:
     return catalog.read(ROW) is not None
 
 
-def note_copy(catalog: Catalog) -> None:
-    """Record that a copy of a database exists, without closing it."""
-    catalog.write(ROW, OPEN, previous=None)
+def id_of_copy(source_id: str, number: int | None) -> str:
+    """Return a new ID for a copy. It has no number if the source couldn't be written to."""
+    return f"{source_id}.{os.urandom(4).hex()}" + ("" if number is None else f"-{number}")
+
+
+def is_outdated(id: str, source_id: str, outdated_copies: int) -> bool:
+    """Return whether a database is, or descends from, one of a source's first copies."""
+    suffix = id.removeprefix(f"{source_id}.").partition(".")[0]
+    number = suffix.partition("-")[2]
+    return number.isdecimal() and int(number) <= outdated_copies
+
+
+def announce_copy(catalog: Catalog, closed_by: str | None = None) -> int:
+    """Count a new copy, and return its number once no writer relies on an earlier look."""
+    while True:
+        row = catalog.read(ROW)
+        number = _state_of(row).copies + 1
+        if _write(catalog, _State(number, closed_by), row):
+            time.sleep(INTERVAL)
+            return number
 
 
 @contextmanager
-def closed_to_writers(catalog: Catalog) -> Iterator[Callable[[], None]]:
-    """Keep writers out, and yield a function that raises unless they have been out all along."""
-    token = json.dumps(os.urandom(8).hex())
+def closed_to_writers(catalog: Catalog) -> Iterator[tuple[int, Callable[[], None]]]:
+    """Announce a copy, and keep writers out.
+
+    Yields:
+        The copy's number, and a function that raises unless writers have been out all along.
+    """
+    token = os.urandom(8).hex()
 
     def require_closed() -> None:
-        row = catalog.read(ROW)
-        if row is None or row.data != token:
+        if _state_of(catalog.read(ROW)).closed_by != token:
             raise ConflictError(
                 "another copy of the source database is under way, so this one is incomplete and "
                 "can't be served; run one at a time",
@@ -77,10 +113,17 @@ def closed_to_writers(catalog: Catalog) -> Iterator[Callable[[], None]]:
 
     try:
         # This takes over from any other copy, because that one may have been killed.
-        catalog.write(ROW, token, previous=catalog.read(ROW))
-        time.sleep(INTERVAL)
-        yield require_closed
+        yield announce_copy(catalog, token), require_closed
     finally:
         row = catalog.read(ROW)
-        if row is not None and row.data == token:
-            catalog.write(ROW, OPEN, previous=row)
+        state = _state_of(row)
+        if state.closed_by == token:
+            _write(catalog, _State(state.copies), row)
+
+
+def _state_of(row: StoredRow | None) -> _State:
+    return _State() if row is None else msgspec.json.decode(row.data, type=_State)
+
+
+def _write(catalog: Catalog, state: _State, previous: StoredRow | None) -> bool:
+    return catalog.write(ROW, msgspec.json.encode(state).decode(), previous)

@@ -117,7 +117,7 @@ class Database:
         """Whether `read_batch` and `write_batch` are available."""
         self._reads_before_creating = hasattr(type(backend), "reads_before_creating")
         self.catalog = Catalog(name, backend, self.now)
-        self._fence = None if hasattr(backend, "freeze") else CopyFence(self.catalog)
+        self.fence = CopyFence(self.catalog)
 
     # Reading.
 
@@ -308,8 +308,7 @@ class Database:
 
     def _commit(self, write: Callable[[], R]) -> R:
         """Call a backend method that changes records. Only these can have an uncertain outcome."""
-        fence = self._fence
-        if fence is not None and fence.is_closed():
+        if self.fence.is_closed():
             # Any other `UnavailableError` would open the callers' circuit breakers for reads too.
             raise OverloadedError(
                 f"database {self.name!r} is the source of a `copy_database` that hasn't finished, "
@@ -321,7 +320,7 @@ class Database:
         except Exception as error:
             raise self._write_failure(error)  # noqa: B904 - it is the same error, or has it as cause
         try:
-            may_be_missed = fence is not None and fence.is_closed()
+            may_be_missed = self.fence.is_closed()
         except Exception as error:
             raise UncertainWriteError(safe_str(error) or type(error).__name__) from error
         if may_be_missed:
@@ -405,7 +404,7 @@ class Database:
                 live = _unless_expired(stored, self.now())
                 self._require_state(schema, id, live, "put", version)
             if stored is None:
-                return
+                return self._commit(lambda: None)  # A copy that has taken over may have the record.
             if self._commit(partial(self.backend.delete, schema.name, id, stored.version)):
                 return
         raise self._overloaded(schema, id)

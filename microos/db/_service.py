@@ -12,7 +12,8 @@ records early.
 
 Every node that serves a given database name must connect to the same database. The database's ID is
 recorded in the cluster configuration, and a node that connects to a database with a different ID is
-rejected. The exception is a copy (`db/_copy.py`), which takes over its source's name.
+rejected. The exception is a copy (`db/_copy.py`), which takes over its source's name if the source
+has taken no write since. The same record decides between the two, so only one of them can happen.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.security.access import ADMIN_READ, actor
@@ -34,7 +36,7 @@ from microos.config._config import Config
 from microos.config._value import ConfigValue, update_unchecked
 from microos.db._backend import FieldKind, StoredRow, open_backend
 from microos.db._catalog import is_copy_of
-from microos.db._copy_fence import has_been_copied
+from microos.db._copy_fence import has_been_copied, is_outdated
 from microos.db._database import Database, UnknownFieldsError, WriteRequest
 from microos.db._errors import translate
 from microos.db._messages import (
@@ -58,6 +60,7 @@ from microos.errors import (
     MicroosError,
     RejectedError,
     UnavailableError,
+    UncertainError,
 )
 from microos.event._record import EventRecord
 from microos.event._topic import check_publishable, require_write
@@ -86,6 +89,8 @@ class DatabaseAssignment(msgspec.Struct, frozen=True):
     id: str
     node: str
     """The name of the first node that served the database."""
+    outdated_copies: int = 0
+    """The number of the latest copy that may lack an acknowledged write (`db/_copy_fence.py`)."""
 
 
 Assignments = dict[str, DatabaseAssignment]
@@ -208,10 +213,52 @@ class ServedDatabase:
         def write_alone(database: Database) -> int:
             return database.write(*request)
 
-        version = await self.use(write_alone, writes=True, item=request)
+        version = await self.change(write_alone, item=request)
         if request.events:
             self.announce_outbox()
         return version
+
+    async def change(self, function: Callable[[Database], R], item: object = None) -> R:
+        """Like `use`, for a write, which only succeeds if no copy that lacks it can take over."""
+        database, id = self._database, self._id
+        if database is None or self._blocked_by is not None:
+            return await self.use(function)  # It says why.
+        try:
+            await self._outdate_copies(database, id)
+        except MicroosError as error:
+            raise UnavailableError(
+                f"database {self.name!r} has been copied, so nothing was written: {error}",
+                reason="storage",
+            ) from error
+
+        database, id = self._database or database, self._id  # We may have reconnected meanwhile.
+        result = await self.use(function, writes=True, item=item)
+        try:
+            await self._outdate_copies(database, id)  # The write may have found a new copy.
+        except MicroosError as error:
+            raise UncertainError(
+                f"database {self.name!r} has taken the write, but a copy that lacks it may replace "
+                f"that database: {error}",
+                reason="interrupted",
+            ) from error
+        return result
+
+    async def _outdate_copies(self, database: Database, id: str) -> None:
+        """Keep the copies that we know of from taking over, or raise if one has."""
+        copies = database.fence.copies
+        if not copies:
+            return
+
+        def outdate(current: Assignments) -> Assignments:
+            existing = current.get(self.name) or DatabaseAssignment(id, self._node_name)
+            if existing.id != id:
+                raise self._replaced_by_copy()
+            outdated = max(copies, existing.outdated_copies)
+            return {**current, self.name: replace(existing, outdated_copies=outdated)}
+
+        cached = self._assignments.current.get(self.name)
+        if cached is None or cached.id != id or cached.outdated_copies < copies:
+            await update_unchecked(self._assignments, outdate, CLAIM_TIMEOUT)
 
     async def _maintain(self, database: Database, function: Callable[[Database], R]) -> R:
         """Like `use`, but in the maintenance thread, and the database needn't be verified."""
@@ -456,6 +503,14 @@ class ServedDatabase:
                     "database again if it has been written to",
                     reason=REPLACED_REASON,
                 )
+            if is_outdated(id, existing.id, existing.outdated_copies):
+                raise ConflictError(
+                    f"{rejection}: the URL points to a copy, but the original has been written to "
+                    "since; stop the nodes that serve it, and copy it again into an empty "
+                    "database. To go on without those writes, as when you restore a backup, run "
+                    f"`microos db deregister {self.name}`",
+                    reason=REPLACED_REASON,
+                )
             return
         if is_copy_of(existing.id, id):
             raise self._replaced_by_copy()
@@ -474,8 +529,8 @@ class ServedDatabase:
 
     async def watch_for_copy(self) -> None:
         """Stop using the database as soon as the cluster has accepted a copy of it."""
-        # A node that the cluster took for dead would otherwise take writes that the copy never
-        # gets, until its next health check.
+        # A node that the cluster took for dead would otherwise serve outdated records until its
+        # next health check.
         async with self._assignments.watch() as changes:
             async for current in changes:
                 assigned = current.get(self.name)
@@ -683,7 +738,7 @@ def build_database_service(
     @service.rpc(internal=True, public=True)
     async def delete(schema: TableDefinition, id: Id, if_version: int | None) -> None:
         guard.require("write", "delete", schema)
-        await served.use(lambda database: database.delete(schema, id, if_version))
+        await served.change(lambda database: database.delete(schema, id, if_version))
 
     @service.rpc(internal=True, public=True)
     async def deregister(table: Name) -> None:

@@ -280,6 +280,7 @@ def test_large_records_are_filled_and_copied_in_small_batches(
         return write(self, writes)
 
     monkeypatch.setattr(SQLBackend, "write", note_size)
+    monkeypatch.setattr("microos.db._copy_fence.INTERVAL", 0.0)
     monkeypatch.setattr(limits, "DB_PAGE_BYTES", 2 * len(data))
 
     assert database.count(NEW, {"x": 1}) == 5

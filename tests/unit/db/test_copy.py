@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -315,6 +316,51 @@ async def test_the_source_is_served_until_its_copy_has_been_and_then_only_if_acc
             while node.db.all()[0].health != "passing":  # noqa: ASYNC110 - no event reports this
                 await trio.sleep(0.02)
             assert await orders.count() == 5
+
+
+@pytest.mark.parametrize("operation", ["put", "delete"])
+async def test_a_copy_that_lacks_a_write_only_replaces_its_source_if_accepted(
+    operation: str, source: str, target: str
+) -> None:
+    local = microos.Settings.local()
+    async with microos.open(settings=local.replace(name="new")) as new:
+        await new.wait_ready()
+        async with microos.open(settings=local.replace(name="old"), seeds=[new.address]) as old:
+            await old.wait_ready()
+            await old.db.serve("shop", source)
+            orders = old.db.table("orders", database="shop")
+            await orders.put("b", {"n": 2})
+            await trio.to_thread.run_sync(copy_database, source, target)
+            await (orders.put("g", {"n": 1}) if operation == "put" else orders.delete("b"))
+
+        await new.db.serve("shop", target)
+        with pytest.raises(UnavailableError):
+            await new.db.table("orders", database="shop").count()
+        with trio.fail_after(PATIENCE):
+            while "has been written to since" not in str(await new.monitor.checks()):  # noqa: ASYNC110
+                await trio.sleep(0.02)
+
+
+async def test_a_node_that_has_not_heard_of_the_takeover_acknowledges_no_write(
+    source: str, target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "CHECK_INTERVAL", 3600.0)
+    monkeypatch.setattr(service.ServedDatabase, "watch_for_copy", AsyncMock())
+    async with microos.open() as node:
+        await node.wait_ready()
+        await node.db.serve("shop", source)
+        orders = node.db.table("orders", database="shop")
+        await orders.put("b", {"n": 2})
+        await trio.to_thread.run_sync(copy_database, source, target)
+        with opened(target) as copy:
+            moved = {"shop": service.DatabaseAssignment(copy.backend.identify(""), "other")}
+        await service.assignments(node.config).update(lambda _: moved)
+
+        with pytest.raises(microos.UncertainError, match="a copy has replaced"):
+            await orders.put("g", {"n": 1})
+        with pytest.raises(UnavailableError, match="nothing was written"):
+            await orders.delete("b")
+    assert len(contents(source)["orders"]) == 6
 
 
 async def test_a_copy_is_not_served_beside_its_source(source: str, target: str) -> None:
