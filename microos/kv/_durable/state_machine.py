@@ -31,6 +31,7 @@ Threads: node only.
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Annotated, Any
 
@@ -40,7 +41,7 @@ from sortedcontainers import SortedList  # type: ignore[import-untyped]
 from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, encode, encode_in_parts
 from microos._base.types import SessionId, pack_position, unpack_position
-from microos.errors import LimitError, RejectedError, UnavailableError
+from microos.errors import LimitError, RejectedError, UnavailableError, UncertainError
 from microos.kv._durable.ttl_clock import EpochTerm, RecordWallClock, ResumeTtlClock, TtlClock
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import DeferrableEvent, TypedStateMachine
@@ -548,6 +549,8 @@ class RecordBucketMarker(msgspec.Struct, frozen=True, array_like=True, tag=3):
     marker: _Version | None
     replaces: _Version | None = None
     """A bucket that has a marker keeps it, unless it is this one."""
+    is_on_engine: bool | None = None
+    """Where an in-memory bucket is from now on, if this ends its move."""
 
 
 class ReleaseDurableBuckets(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -572,8 +575,8 @@ class _MarkerRecord(msgspec.Struct, frozen=True):
     version: _Version
 
 
-_NamesState = list[str | tuple[str, str] | _MarkerRecord]
-"""Each name, with its location unless that is the cluster, and then the markers."""
+_NamesState = list[str | tuple[str, str | bool] | _MarkerRecord]
+"""Each name, with its location unless that is the cluster, the markers, and `moved`'s items."""
 
 
 class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState]):
@@ -595,6 +598,9 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         self.markers: dict[str, bytes] = {}
         """The version of the marker (`kv/_engines/markers.py`) of each of those, and of each
         other bucket whose move is unfinished or discarded. It is replaced, never mutated."""
+        self.moved: dict[str, bool] = {}
+        """For each in-memory bucket that has been moved, whether it is on an engine, with the
+        latest move last. It is replaced, never mutated."""
         self.departures = 0
         """Increases whenever a bucket may have left an engine. It isn't replicated."""
 
@@ -602,8 +608,8 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
         """Return where a bucket's keys are, or None if its name isn't reserved. Threads: any."""
         return self.external.get(bucket, CLUSTER) if bucket in self.names else None
 
-    def require_not_moving(self, bucket: str) -> None:
-        """Raise if an in-memory bucket's keys are split by an unfinished move. Threads: any."""
+    def require_in_place(self, bucket: str, is_on_engine: bool | None) -> None:
+        """Raise if an in-memory bucket is being moved, or has left the given end. Threads: any."""
         # `NO_VERSION` is recorded for keys that an operator has discarded.
         if self.markers.get(bucket, NO_VERSION) != NO_VERSION and bucket not in self.names:
             move = f"microos kv move {bucket}"
@@ -613,6 +619,27 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
                 f"lost, go on with the keys in the cluster by running `{move} cluster --discard`",
                 reason="misplaced",
             )
+        if is_on_engine is not None and self.moved.get(bucket, is_on_engine) != is_on_engine:
+            here, there = ("engine", "cluster") if is_on_engine else ("cluster", "engine")
+            raise UnavailableError(
+                f"bucket {bucket!r} has been moved to the {there}, so nothing was read or changed; "
+                "correct this node's kv.backend or kv.backends setting, or move it back with "
+                f"`microos kv move {bucket} {here}`. Add --discard if its keys aren't needed",
+                reason="misplaced",
+            )
+
+    def confirm_write(self, bucket: str, is_on_engine: bool | None) -> None:
+        """Raise if a move may have missed a write that has just been applied. Threads: any."""
+        with suppress(UnavailableError):
+            self.require_in_place(bucket, is_on_engine)
+            # A move to the cluster can also make the bucket durable.
+            if not (is_on_engine and (self.location_of(bucket) or "").startswith(CLUSTER)):
+                return
+        raise UncertainError(
+            f"a move of bucket {bucket!r} began during the write, and may have missed it; look at "
+            "the key once the move is finished",
+            reason="interrupted",
+        )
 
     def can_record(self, bucket: str) -> bool:
         """Return whether there is room for the location of an external bucket. Threads: any."""
@@ -633,6 +660,12 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
 
         if isinstance(command, RecordBucketMarker):
             if self.location_of(command.bucket) == command.location:
+                # In this order, another thread never finds the source open in between.
+                applies = command.marker is None or (
+                    self.markers.get(command.bucket) in (None, command.replaces)
+                )
+                if applies and command.is_on_engine is not None:
+                    self._set_moved(command.bucket, command.is_on_engine)
                 self._record_marker(command)
             return written
 
@@ -653,6 +686,8 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
             else:
                 self.external[command.bucket] = command.location
         self.names |= {command.bucket}
+        if command.bucket in self.moved:
+            self._set_moved(command.bucket, None)
         return written
 
     def _record_marker(self, command: RecordBucketMarker) -> None:
@@ -677,18 +712,27 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
                 markers[bucket] = version
             self.markers = markers
 
+    def _set_moved(self, bucket: str, is_on_engine: bool | None) -> None:
+        items = [each for each in self.moved.items() if each[0] != bucket]
+        if is_on_engine is not None:
+            items.append((bucket, is_on_engine))
+        self.moved = dict(items[-limits.KV_DURABLE_BUCKETS_MAX :])
+
     def dump(self) -> _NamesState:
         external = self.external
         return [
             *((name, external[name]) if name in external else name for name in sorted(self.names)),
             *(_MarkerRecord(*each) for each in sorted(self.markers.items())),
+            *self.moved.items(),
         ]
 
     def load(self, state: _NamesState) -> None:
         self.departures += 1
         records = [each for each in state if isinstance(each, _MarkerRecord)]
         self.markers = {each.bucket: each.version for each in records}
-        self.external = dict(each for each in state if isinstance(each, tuple))
+        pairs = [each for each in state if isinstance(each, tuple)]
+        self.external = {name: where for name, where in pairs if isinstance(where, str)}
+        self.moved = {name: where for name, where in pairs if isinstance(where, bool)}
         self.names = frozenset([*self.external, *(each for each in state if isinstance(each, str))])
 
     def check(self) -> None:

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
-from microos._base.encoding.codec import Decoder
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.encoding.hashing import xxh3
 from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import log_event
@@ -39,6 +39,7 @@ from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.timing.clock import Clock
 from microos._base.types import NodeId, unpack_position
 from microos._kernel.calls.data_path import DataPath
+from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.kernel import Kernel
@@ -51,6 +52,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.gossip.members import MemberState
 from microos.kv._durable.expiry import DurableExpiry
 from microos.kv._durable.state_machine import (
     CLUSTER,
@@ -75,6 +77,8 @@ from microos.kv._durable.state_machine import (
 from microos.raft.diagnostics import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import SEPARATOR, expiry_of
+
+CATCH_UP_ENDPOINT = "microos.kv.catch_up"
 
 TURN_WAIT = 1.0
 """Seconds after which an update stops queueing behind others and proceeds, risking a conflict."""
@@ -242,6 +246,7 @@ class DurableStore:
             wait=POLL_WAIT,
         )
 
+        kernel.calls.serve(CATCH_UP_ENDPOINT, self._serve_catch_up, while_draining=True)
         kernel.state_machines.register(self.declared, self._on_names_changed)
         kernel.state_machines.keep_last_known(self.declared)
         kernel.telemetry.subscribe(BecameLeader, self._check_names_soon)
@@ -403,10 +408,26 @@ class DurableStore:
         marker: bytes | None,
         deadline: float,
         replaces: bytes | None = None,
+        *,
+        is_on_engine: bool | None = None,
     ) -> None:
         """Commit a `RecordBucketMarker`, and wait until our own copy has it."""
-        await self._change_names(RecordBucketMarker(bucket, location, marker, replaces), deadline)
+        command = RecordBucketMarker(bucket, location, marker, replaces, is_on_engine)
+        await self._change_names(command, deadline)
         await self.current_location(bucket, deadline)
+
+    async def inform_all_nodes(self, wait: float) -> tuple[str, ...]:
+        """Bring every live node's `declared` up to date, and return the names of any that fail."""
+        # A dead member stays listed for a day, during which no bucket could be moved.
+        members = self._kernel.members.all()
+        live = {each.node_id for each in members if each.state <= MemberState.SUSPECT}
+        broadcaster = self._kernel.broadcaster
+        _, missing = await broadcaster.call_all(CATCH_UP_ENDPOINT, b"", None, wait, nodes=live)
+        return missing
+
+    async def _serve_catch_up(self, call: IncomingCall) -> bytes:
+        await self._kernel.log.barrier(timeout=self._settings.timeout)
+        return encode(None)
 
     async def require_on_engine(
         self,

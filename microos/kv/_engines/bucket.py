@@ -265,6 +265,8 @@ class EngineBucket(Bucket[T]):
         self.marker_of_move: bytes | None = None
         """The marker to require if there is no `store` to look it up in."""
         self._is_durable = durable
+        self._end_of_move = None if durable else True
+        """For `require_in_place`. A durable bucket ignores where an in-memory namesake went."""
         self._is_evictable = evict
         self._is_guarded = is_guarded(self.name)
 
@@ -289,6 +291,8 @@ class EngineBucket(Bucket[T]):
     ) -> list[Any]:
         with self._span(operation):
             results = await self._run_where_recorded(path, request, wait)
+            if self._store is not None and isinstance(request, EngineWrite):
+                self._store.declared.confirm_write(self.name, self._end_of_move)
             if operation in ("put_many", "delete_many"):
                 return results  # These report each key's error separately.
             return _checked(results)
@@ -339,8 +343,7 @@ class EngineBucket(Bucket[T]):
         location = declared.location_of(self.name)
         marker = declared.markers.get(self.name)
         if location is None:
-            if marker is not None:
-                declared.require_not_moving(self.name)
+            declared.require_in_place(self.name, self._end_of_move)
             if self._is_durable:
                 return not declared.can_record(self.name), None
             # A cache must not depend on the cluster's quorum.

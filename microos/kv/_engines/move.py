@@ -15,9 +15,11 @@ doesn't matter if either end has been restored meanwhile. Keys that the last ste
 outdated, and every move begins by deleting them. The log says where they may be: in the cluster if
 the location is an engine, and on the engine if it is the cluster but a marker is still recorded.
 
-An in-memory bucket refuses to answer too, at both ends, for as long as a marker is recorded. But
-its writes don't pass through the log, so one may be under way, or come from a node that hasn't
-heard of the move yet. It therefore moves in rounds, until one finds no key:
+An in-memory bucket refuses to answer too, at both ends for as long as a marker is recorded, and at
+the source from then on (`DurableNames.moved`). But its writes don't pass through the log. So
+nothing is copied until every live node has heard of the move, and a node doesn't acknowledge a
+write during which it has heard of one. Such a write may still land, so the bucket moves in rounds,
+until one finds no key:
 
     note and copy every key ─▶ for each batch: release ─▶ seal ─▶ delete the source's keys
 
@@ -84,17 +86,20 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
     if not to_engine:  # The engine may be gone, so we leave its keys alone.
         if is_durable:
             await store.relocate(name, CLUSTER, wait, DISCARDED)
-        elif recorded := store.declared.markers.get(name):
-            await store.record_marker(name, None, DISCARDED, deadline(wait), recorded)
+        elif name in store.declared.markers or name in store.declared.moved:
+            recorded = store.declared.markers.get(name)
+            await store.record_marker(
+                name, None, DISCARDED, deadline(wait), recorded, is_on_engine=False
+            )
         else:
             raise RejectedError(
-                f"bucket {name!r} is neither durable nor being moved; check its name"
+                f"bucket {name!r} isn't durable, and has never been moved; check its name"
             )
         return
 
     # The marker comes first, so that nothing is deleted in favor of an engine that is unusable.
     markers = buckets.markers_of(name)
-    is_known = is_durable or name in store.declared.markers
+    is_known = is_durable or name in store.declared.markers or name in store.declared.moved
     found = None
     try:
         found = await markers.find(name, wait)
@@ -116,7 +121,7 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
         await store.relocate(name, markers.kind, wait, marker if markers.are_kept else None)
         await store.seal(name, True, wait)
     else:
-        await store.record_marker(name, None, None, deadline(wait))
+        await store.record_marker(name, None, None, deadline(wait), is_on_engine=True)
         await markers.remove(name, wait)
     await source.delete_many(await source.list_keys(b"", timeout=wait), timeout=wait)
 
@@ -145,6 +150,8 @@ class BucketMove:
         self._marker: bytes | None = None
         """The version that the engine's marker has, once `_close_source` has recorded it."""
         self._is_durable = False
+        self._had_marker = False
+        """Whether the writers on the engine require a marker, so that sealing it stops them."""
         self._has_keys_to_copy = True
         self._passes = 0
         self._is_pass_final = False
@@ -173,6 +180,7 @@ class BucketMove:
         self.source, self.destination = ends
         self._is_durable = any(isinstance(each, DurableBucket) for each in ends)
         await self._find_marker()
+        self._had_marker = location == self._engine and self._is_marker_recorded()
         if location == self._engine or (location == CLUSTER and self._is_marker_recorded()):
             self._has_keys_to_copy = not self._has_arrived()
             await self._delete_leftovers(location)
@@ -185,6 +193,16 @@ class BucketMove:
             await self._for_noted_keys(self._take_over)
         elif location is None:  # Any notes are those of a move that was given up.
             await self._notes.clear()
+            if not self._is_durable and await self._is_worth_recording():
+                with self._change:
+                    await self._close_source()
+
+    async def _is_worth_recording(self) -> bool:
+        """Return whether an in-memory bucket's source must be closed even if it has no keys."""
+        is_on_engine = self._declared.moved.get(self._name)
+        if is_on_engine is not None:
+            return is_on_engine != self._to_engine
+        return bool((await self.destination._scan_page(b"", b"", self._wait)).names)
 
     async def _find_marker(self) -> bytes | None:
         """Return the version of the engine's marker, or raise if this is the wrong server."""
@@ -225,6 +243,10 @@ class BucketMove:
         deadline = self._buckets.driver.deadline_after
         is_durable = await store.current_location(name, deadline(wait)) is not None
 
+        # Only a courtesy: if a node is away, we would rather fail while the bucket is still open.
+        if not is_durable:
+            await self._inform_all_nodes()
+
         replaced = self._declared.markers.get(name)
         await self._find_marker()
         marker = await self._markers.add(
@@ -235,15 +257,27 @@ class BucketMove:
         if not is_durable:
             await self._find_marker()  # A new marker must not take the place of a lost one.
             await store.record_marker(name, None, marker, deadline(wait), replaced)
+            await self._inform_all_nodes()
         else:
             await store.relocate(name, self._both_ends, wait, recorded)
             await store.seal(name, True, wait)
+            if not self._to_engine and not self._had_marker:
+                await self._inform_all_nodes()
             if marker == recorded and not self._to_engine:
                 marker = await self._markers.seal(name, marker, wait)
         # This catches a loss before `add`, and a move that has begun on another server.
         if await self._find_marker() != marker:
             raise missing_marker_error(name)
         self._require_marker(marker)
+
+    async def _inform_all_nodes(self) -> None:
+        if missing := await self._buckets.durable.inform_all_nodes(self._wait):
+            raise UnavailableError(
+                f"bucket {self._name!r} can't be moved while a node that doesn't respond may "
+                f"still write to it ({', '.join(missing)}); stop or repair that node, and run "
+                "the move again",
+                reason="connection_lost",
+            )
 
     def _require_marker(self, marker: bytes) -> None:
         self._marker = self._external.marker_of_move = self._notes.marker = marker
@@ -331,7 +365,8 @@ class BucketMove:
                 await store.seal(name, False, wait)
         elif self._marker is not None:
             await self._find_marker()
-            await store.record_marker(name, None, None, self._buckets.driver.deadline_after(wait))
+            deadline = self._buckets.driver.deadline_after(wait)
+            await store.record_marker(name, None, None, deadline, is_on_engine=self._to_engine)
             await self._markers.remove(name, wait)
 
     async def _open_destination(self, marker: bytes) -> None:

@@ -61,8 +61,8 @@ class RingBucket(Bucket[T]):
     def _check(self, operation: str) -> None:
         if self._access.guards_data or self._is_guarded:
             require_access(self._access, operation, self.name)
-        if self.name in self._durable.markers:
-            self._require_not_moving()
+        if self._is_affected_by_move():
+            self._durable.require_in_place(self.name, is_on_engine=False)
         if self.name in self._durable.names:
             raise RejectedError(
                 f"bucket {self.name!r} is durable; open it with durable=True, or choose a "
@@ -70,8 +70,12 @@ class RingBucket(Bucket[T]):
                 reason="bucket_kind",
             )
 
-    def _require_not_moving(self) -> None:
-        self._durable.require_not_moving(self.name)
+    def _is_affected_by_move(self) -> bool:
+        return self.name in self._durable.markers or self.name in self._durable.moved
+
+    def _confirm_write(self) -> None:
+        if self._is_affected_by_move():
+            self._durable.confirm_write(self.name, is_on_engine=False)
 
     def _invalidate(self, keys: Iterable[bytes]) -> None:
         """Drop keys from the near cache. Every write must call this, whatever its outcome."""
@@ -208,6 +212,7 @@ class RingBucket(Bucket[T]):
             )
         finally:
             self._invalidate((key,))  # Even a failed or cancelled write may have taken effect.
+        self._confirm_write()
         assert isinstance(new_version, int)
         return Version(new_version)
 
@@ -232,7 +237,7 @@ class RingBucket(Bucket[T]):
                 for key, value in batch
             ]
             try:
-                results += await self._driver.run_on_path(
+                outcomes = await self._driver.run_on_path(
                     StoreCoordinator.run_all,
                     f"{bulk_operation_of(batch)} {self.name}",
                     starters,
@@ -240,6 +245,8 @@ class RingBucket(Bucket[T]):
                     size,
                     consistency_one=consistency_one,
                 )
+                self._confirm_write()
+                results += outcomes
                 self._writes.report_progress(size)
             except MicroosError as error:
                 # Raising it would hide that the earlier batches may have been written.
@@ -329,6 +336,7 @@ class RingBucket(Bucket[T]):
             await driver.run_on_path(update_on_path, needs_loop=needs_loop)
         finally:
             self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
+        self._confirm_write()
 
     @in_caller
     async def _increment(
@@ -369,6 +377,7 @@ class RingBucket(Bucket[T]):
             ) from error
         finally:
             self._invalidate((encoded_key,))
+        self._confirm_write()
         assert isinstance(counter, CounterValue)
         return counter.value
 
@@ -398,8 +407,8 @@ class RingBucket(Bucket[T]):
 class MovingBucket(RingBucket[T]):
     """The cluster's end of a move, which answers while the application's handles refuse to."""
 
-    def _require_not_moving(self) -> None:
-        pass
+    def _is_affected_by_move(self) -> bool:
+        return False
 
 
 class InternalBucket(RingBucket[T]):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from itertools import count
 from typing import Any
 
@@ -14,7 +15,15 @@ from microos.kv._engines.move import BucketMove
 from tests.support.app import PATIENCE
 from tests.support.servers.caches import connect, private, running_cache
 from tests.support.servers.databases import Server
-from tests.unit.kv.engines.nodes import STOCK, admin, assert_refuses, opened, stock
+from tests.unit.kv.engines.nodes import (
+    STOCK,
+    admin,
+    assert_refuses,
+    engine_client_of,
+    opened,
+    stock,
+    until,
+)
 
 pytestmark = pytest.mark.srv
 
@@ -300,7 +309,105 @@ async def test_what_a_writer_does_to_a_copied_key_is_moved_too(
         await learn_of_moves(plain)
         found = await stock(after, False).get_many([*STOCK, "mug"])
         assert found == {"lamp": 8, "mug": 1, "pen": 99}
-        assert await stock(before, False).list_keys() == []
+        assert await unaware(node, OTHER_END[destination]).list_keys() == []
+
+
+@both_directions
+async def test_the_source_of_an_in_memory_bucket_stays_closed_until_it_is_moved_back(
+    destination: str, redis_url: str
+) -> None:
+    source = OTHER_END[destination]
+    engine = {"backend": private(redis_url)}
+    async with opened({}) as plain, opened(engine, seeds=[plain.address]) as node:
+        ends = {"cluster": stock(plain, False), "engine": stock(node, False)}
+        await ends[source].put_many(STOCK)
+        await admin(node, "kv.move", bucket="stock", destination=destination)
+        await learn_of_moves(plain)
+        await assert_refuses(ends[source], f"`microos kv move stock {source}`")
+        async with opened({} if source == "cluster" else engine, seeds=[plain.address]) as late:
+            await assert_refuses(stock(late, False), "has been moved")
+
+        await ends[destination].delete_many(STOCK)
+        await admin(node, "kv.move", bucket="stock", destination=source)
+        await learn_of_moves(plain)
+        await ends[source].put("book", 1)
+        await assert_refuses(ends[destination], "has been moved")
+
+        await admin(node, "kv.move", bucket="stock", destination=destination, discard=True)
+        await learn_of_moves(plain)
+        assert await ends[destination].list_keys() == []
+
+
+@pytest.mark.parametrize(
+    ("destination", "durable"), [("engine", False), ("cluster", False), ("cluster", True)]
+)
+async def test_nothing_is_moved_while_a_node_has_not_heard_of_the_move(
+    destination: str, durable: bool, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_to_catch_up(*, timeout: float) -> None:
+        if "stock" in node.kv._buckets.durable.declared.markers:
+            raise UnavailableError("the log doesn't reach this node")
+
+    engine = {"backend": private(redis_url)}
+    async with (
+        opened(engine) as node,
+        opened({} if destination == "engine" else engine, seeds=[node.address]) as writer,
+    ):
+        await stock(writer, False).put_many(STOCK)
+        arguments = {"bucket": "stock", "destination": destination, "durable": durable}
+        with monkeypatch.context() as patch:
+            patch.setattr(writer._kernel.log, "barrier", fail_to_catch_up)
+            with pytest.raises(UncertainError, match="may still write"):
+                await admin(node, "kv.move", **arguments)
+        source, _ = node.kv._buckets.ends_of_move("stock", destination == "engine", False)
+        await source.delete("book")
+        await admin(node, "kv.move", **arguments)
+        moved = node.kv._buckets.ends_of_move("stock", destination == "engine", False)[1]
+        assert await moved.list_keys() == ["lamp", "pen"]
+
+
+@both_directions
+@pytest.mark.parametrize("operation", ["delete", "delete_many", "put", "incr", "update"])
+async def test_a_write_that_lands_behind_a_move_is_not_acknowledged(
+    operation: str, destination: str, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_sent, may_arrive = threading.Event(), threading.Event()
+
+    async def arrive_late(*arguments: Any, **options: Any) -> Any:
+        if not is_sent.is_set():
+            is_sent.set()
+            await trio.to_thread.run_sync(may_arrive.wait, PATIENCE)
+        return await send(*arguments, **options)
+
+    async def move() -> None:
+        await until(is_sent.is_set)
+        await admin(node, "kv.move", bucket="stock", destination=destination)
+        may_arrive.set()
+
+    engine = {"backend": private(redis_url)}
+    async with (
+        opened(engine) as node,
+        opened({} if destination == "engine" else engine, seeds=[node.address]) as writer,
+        trio.open_nursery() as nursery,
+    ):
+        bucket = stock(writer, False)
+        await bucket.put_many(STOCK)
+        if destination == "engine":
+            carrier, method = writer.kv._buckets.driver, "run_on_path"
+        else:
+            carrier, method = engine_client_of(writer), "run"
+        send = getattr(carrier, method)
+        monkeypatch.setattr(carrier, method, arrive_late)
+        nursery.start_soon(move)
+        writes = {
+            "delete": lambda: bucket.delete("book", timeout=PATIENCE),
+            "delete_many": lambda: bucket.delete_many(["book"], timeout=PATIENCE),
+            "put": lambda: bucket.put("book", 1, timeout=PATIENCE),
+            "incr": lambda: bucket.incr("book", timeout=PATIENCE),
+            "update": lambda: bucket.update("book", abs, initial=1, timeout=PATIENCE),
+        }
+        with pytest.raises((UncertainError, UnavailableError), match="move"):
+            await writes[operation]()
 
 
 @both_directions
