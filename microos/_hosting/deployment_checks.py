@@ -14,7 +14,8 @@ from pathlib import Path
 from microos._base.process import platform
 from microos._base.telemetry.log_record import log_event
 from microos._hosting.host import NodePlan, make_observer
-from microos._hosting.servers.releases import moved_since_start
+from microos._hosting.servers.app_server import AppServer
+from microos._hosting.servers.releases import moved_since_start, symlinks_in_pwd
 from microos._hosting.workers.siblings import SERVED, SiblingRegistry, live_processes
 from microos._kernel.net.local import sockets
 from microos._kernel.workers.registry import ProcessRecord
@@ -30,19 +31,34 @@ CELERY_BUILTINS = (
 """The tasks that every Celery application has."""
 
 
-def warn_if_release_is_old(plan: NodePlan, server_pid: int) -> None:
-    """Warn if a server has started this worker in a release that has been replaced.
+def check_release(plan: NodePlan, server: AppServer, registry: SiblingRegistry) -> None:
+    """Warn if a server has started this worker in a release that has, or may have, been replaced.
 
     A web server reloads in the directory that it has resolved at startup, unless it was given the
     symlink. Its task runner must have the same code as its workers, so that stays behind too.
     """
+    # If `current` has moved, we know. That needs no reload, and covers the virtual environment.
     for path in (platform.working_directory(), os.path.realpath(sys.prefix)):
-        if link := moved_since_start(Path(path), server_pid):
+        if link := moved_since_start(Path(path), server.pid):
             advice = (
                 f"this worker and its tasks don't run the code in {link.path}; restart the server"
             )
             log_event(plan.observe, "warning", "node.old_release", path=path, advice=advice)
             return
+
+    # Any other symlink only shows in a reload that changes nothing. A dedicated worker knows of its
+    # own reloads. A web worker compares itself with those before it, or with their task runner,
+    # which is still there if they have all exited.
+    if server.reloads_itself or symlinks_in_pwd():
+        return
+    own = registry.own
+    live = live_processes(registry.directory)
+    others = [each for each in live if each.server == own.server and each.runner]
+    workers = sum(each.role == "worker" for each in others)
+    is_surplus = server.worker_count is not None and workers >= server.worker_count
+    before = [each for each in others if is_surplus or each.generation != own.generation]
+    if before and all(each.release == own.release for each in before):
+        warn_if_release_is_unchanged(min(each.started_at for each in before))
 
 
 def warn_if_release_is_unchanged(since: float) -> None:
@@ -64,7 +80,7 @@ def warn_if_release_is_unchanged(since: float) -> None:
     if modified and not any(since < each <= now for each in modified):
         advice = (
             "the reload has found the same code as before; if you have moved a symlink to a new "
-            "release, restart this worker with the variable PWD set to that symlink"
+            "release, restart this worker or its server, with the variable PWD set to that symlink"
         )
         observe = make_observer(None)
         log_event(observe, "warning", "node.release_unchanged", path=directory, advice=advice)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
+import time
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -27,9 +28,9 @@ from microos._base.version import microos_version
 from microos._hosting.companions.agent import agent_of
 from microos._hosting.companions.companion import Companion, kill_if_hung
 from microos._hosting.deployment_checks import (
+    check_release,
     sample_celery_tasks,
     warn_if_moved,
-    warn_if_release_is_old,
 )
 from microos._hosting.host import NodePlan
 from microos._hosting.servers import stopping
@@ -87,7 +88,7 @@ async def enter_shared_directory(
             plan = replace(plan, credential_dir=registry.directory)
             await trio.to_thread.run_sync(warn_if_moved, plan, registry)
         if server is not None:
-            await trio.to_thread.run_sync(warn_if_release_is_old, plan, server.pid)
+            await trio.to_thread.run_sync(check_release, plan, server, registry)
         entering = registry.enter(holds="never" if wants_agent else "if_first")
         disk = await stack.enter_async_context(entering)
     except OSError as error:
@@ -128,6 +129,8 @@ async def enter_runner_directory(
         directory = await trio.to_thread.run_sync(temporary_directory, parent, own, plan.settings)
         registry = SiblingRegistry(directory, own, is_temporary=True)
         registry.has_member = False
+        if server is not None:
+            await trio.to_thread.run_sync(check_release, plan, server, registry)
         await stack.enter_async_context(registry.enter(holds="never"))
     except OSError as error:
         advice = "`def` tasks end with this worker; set TMPDIR to a writable directory"
@@ -197,6 +200,9 @@ def _own_record(plan: NodePlan, server: AppServer | None) -> ProcessRecord:
         ends_with_server=is_script or _is_main_process(server_pid),
         setup=_setup_of(settings),
         inheritance="" if is_script else _inheritance(),
+        release=platform.working_directory(),
+        started_at=time.time() - (platform.process_age(os.getpid()) or 0.0),
+        generation=None if server is None else server.generation,
         secret_keys=secret_key_digests(),
         celery_tasks=sample_celery_tasks(plan.services),
         task_group=_task_group(plan) if plan.wants_runner else "",

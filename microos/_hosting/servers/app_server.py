@@ -28,6 +28,10 @@ class AppServer:
     """
     generation: int | None = None
     """Changes when the server reloads, but not when it recycles a worker. None if unknown."""
+    reloads_singly: bool = False
+    """Whether it can also give one worker after another new code, in the same generation."""
+    worker_count: int | None = None
+    """Set if a reload only shows in that a worker starts while this many are still running."""
     free_port: Callable[[Collection[int]], None] = lambda registered: None
     """Makes a stopping server refuse connections, if it wouldn't by itself. This may block."""
     is_web: bool = True

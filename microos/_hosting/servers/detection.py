@@ -87,5 +87,6 @@ def _server_of_child(name: str, stack: list[FrameType]) -> AppServer | None:
     pid = sys.modules["multiprocessing"].parent_process().pid
     if name == uvicorn.NAME:
         free_port = partial(uvicorn.free_port, pid, uvicorn.keep_listeners(stack))
-        return AppServer(pid, partial(uvicorn.is_stopping, pid), free_port=free_port)
+        is_stopping, count = partial(uvicorn.is_stopping, pid), uvicorn.worker_count(stack)
+        return AppServer(pid, is_stopping, worker_count=count, free_port=free_port)
     return AppServer(pid, partial(is_not_replacing_workers, pid))

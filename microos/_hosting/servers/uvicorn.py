@@ -107,9 +107,20 @@ def is_stopping(pid: int, registered: Collection[int]) -> bool:
     return not has_reached_request_limit() and is_not_replacing_workers(pid, registered)
 
 
+def _loop_variables(stack: list[FrameType]) -> Mapping[str, Any]:
+    return next((each.f_locals for each in stack if function_of(each) == SERVER_LOOP), {})
+
+
+def worker_count(stack: list[FrameType]) -> int | None:
+    """Return `--workers`. A reload exceeds it, whereas a recycled worker exits first."""
+    with suppress(KeyError, AttributeError):
+        return int(_loop_variables(stack)["self"].config.workers)
+    return None
+
+
 def keep_listeners(stack: list[FrameType]) -> list[int]:
     """Duplicate the TCP sockets that a worker has from its master, before uvicorn closes them."""
-    variables = next((each.f_locals for each in stack if function_of(each) == SERVER_LOOP), {})
+    variables = _loop_variables(stack)
     # `--fd` names a socket of systemd or the like, on which the next server relies.
     with suppress(KeyError, AttributeError, OSError):
         config = variables["self"].config

@@ -44,13 +44,9 @@ def server() -> AppServer | None:
         return None
     # Without a master, the first worker stands in.
     pid = uwsgi.masterpid() or uwsgi.workers()[0]["pid"] or os.getpid()
-    return AppServer(pid, _is_stopping, _generation(uwsgi))
-
-
-def _generation(uwsgi: Any) -> int | None:
-    if "lazy-apps" in uwsgi.opt or "lazy" in uwsgi.opt:
-        return None  # Such workers can be reloaded one by one.
-    return int(uwsgi.started_on)  # For a reload, the main process executes itself again.
+    generation = int(uwsgi.started_on)  # For a reload, the main process executes itself again.
+    is_lazy = "lazy-apps" in uwsgi.opt or "lazy" in uwsgi.opt
+    return AppServer(pid, _is_stopping, generation, reloads_singly=is_lazy)
 
 
 def _is_stopping(registered: Collection[int]) -> bool:

@@ -51,6 +51,12 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     """The version of microos, and a digest of each setting or section that concerns the member."""
     inheritance: str = ""
     """A digest of what else an agent would get from this process, such as its release and log."""
+    release: str = ""
+    """The working directory in which it has loaded the application."""
+    started_at: float = 0.0
+    """When it began to do so, as a Unix time."""
+    generation: int | None = None
+    """Changes when its server reloads, if that server reveals it."""
     secret_keys: tuple[str, ...] = ()
     """A digest of the web application's `SECRET_KEY`, and of each of its fallbacks."""
     celery_tasks: tuple[str, ...] = ()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import subprocess
@@ -10,18 +11,25 @@ from pathlib import Path
 
 import pytest
 
+import microos
 from microos._base.process import platform
 from tests.api.integrations.deployments import DJANGO, RUN, SUPERVISED, Deployment
 from tests.api.integrations.deployments import site as site
 from tests.support.celery_sites import running_site
 from tests.support.environments import environment_with
 from tests.support.processes import eventually
+from tests.support.servers.programs import uwsgi
 
 pytestmark = [pytest.mark.proc, pytest.mark.slow, pytest.mark.linux("a fork server")]
 
 WSGI = "from django.core.wsgi import get_wsgi_application\napplication = get_wsgi_application()"
 
 MANAGE = "import django.core.management\ndjango.core.management.execute_from_command_line()"
+
+UWSGI = (
+    "uwsgi --module mysite.wsgi --http-socket 127.0.0.1:0 --master --processes 2 --enable-threads "
+    f"--need-app --pythonpath {Path(microos.__file__).parents[1]}"
+)
 
 COUNT = """
 import microos.blocking
@@ -205,6 +213,55 @@ def test_a_web_server_that_stays_in_the_old_release_warns(options: str, site: De
 
     assert site.begin("task")["release"] == ("two" if options else "one")
     assert ("node.old_release" in site.log) == (not options)
+    assert "node.release_unchanged" not in site.log
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "gunicorn mysite.wsgi --workers 2 --bind 127.0.0.1:0",
+        "uvicorn mysite.wsgi:application --interface wsgi --workers 2 --port 0 "
+        "--timeout-worker-healthcheck 60",
+        pytest.param(UWSGI, marks=pytest.mark.srv),
+        pytest.param(f"{UWSGI} --lazy-apps", marks=pytest.mark.srv),
+    ],
+    ids=["gunicorn", "uvicorn", "uWSGI", "lazy uWSGI"],
+)
+def test_a_web_server_warns_only_of_a_reload_that_changes_nothing(
+    command: str, site: Deployment
+) -> None:
+    def workers() -> set[int]:
+        return {each.pid for each in site.processes("worker") if each.runner}
+
+    def replace(old: set[int], pid: int, number: int) -> None:
+        os.kill(pid, number)
+        eventually(lambda: len(now := workers()) == 2 and not now & old, "they are replaced")
+
+    if command.startswith("uwsgi"):
+        command = f"{uwsgi().parent}/{command}"
+    site.variables |= environment_with("microos[cli,django]", "gunicorn", "uvicorn").variables
+    site.write({"mysite/wsgi.py": WSGI})
+    site.path.unlink()
+    site.path = site.root / "elsewhere/live"
+    site.path.parent.mkdir()
+    site.path.symlink_to("../one")
+    server = start(site, f"env -u PWD {command}")
+    eventually(lambda: len(workers()) == 2, "both workers have started")
+
+    recycled = min(workers())
+    replace({recycled}, recycled, signal.SIGKILL if "uwsgi" in command else signal.SIGTERM)
+    [runner] = [each.runner for each in site.processes("runner")]
+    site.write({"mysite/wsgi.py": f"{WSGI}  # Edited in place."})
+    replace(workers(), server.pid, signal.SIGHUP)
+    eventually(lambda: site.has_one_new_runner(runner), "the tasks have the new code")
+    assert "node.release_unchanged" not in site.log
+
+    site.path.unlink()
+    site.path.symlink_to(shutil.copytree(site.root / "one", site.root / "two"))
+    replace(workers(), server.pid, signal.SIGHUP)
+
+    assert "node.release_unchanged" in site.log
+    eventually(lambda: "node.release_unchanged" in site.run("microos doctor; true"), "doctor knows")
 
 
 @pytest.mark.parametrize("is_same", [True, False], ids=["moved", "unrelated"])
