@@ -279,6 +279,26 @@ def test_entries_that_lose_to_an_application_of_the_same_name_are_reported(
     assert site.journal("init") == ["init"]
 
 
+def test_applications_of_the_same_name_that_route_everything_apart_both_tick(
+    new_site: NewSite,
+) -> None:
+    site = new_site(
+        NAMESAKES
+        + dedent("""
+            NAME = "mail" if SECOND else "shop"
+            app.conf.task_routes = {"*": "mail" if SECOND else {"queue": "shop"}}
+            app.conf.beat_schedule = {
+                "often": {"task": "tasks.tick", "schedule": 0.5, "args": [NAME]}
+            }
+        """)
+    )
+    start_namesakes(site)
+
+    wait_ticks(site, "shop", 2)
+    wait_ticks(site, "mail", 2)
+    assert {"tasks-shop.often", "tasks-mail.often"} <= listed(site).keys()
+
+
 def test_applications_of_the_same_name_with_stored_entries_are_reported(new_site: NewSite) -> None:
     site = new_site(
         NAMESAKES
