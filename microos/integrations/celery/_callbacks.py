@@ -1,11 +1,11 @@
 """Calls each of a lost task's callbacks once, however often its report is interrupted.
 
-    store the failure ─▶ its chord's error callbacks ─▶ its own ─▶ its hooks and `task_failure`
+    store the failure ─▶ its chord's error callbacks ─▶ its own ─▶ its hooks ─▶ `task_failure`
 
 A callback may kill its child, so we mustn't call it again, and a machine may fail between any two,
 so we mustn't give up on the rest. Before each, we therefore store in the checkpoint how many have
-begun. The next attempt repeats the report, and skips that many. The hooks and the signal's
-receivers count as one callback, because Celery calls them without a pause in which we could commit.
+begun. The next attempt repeats the report, and skips that many. The hooks count as one
+callback, and so do the signal's receivers, because a crash among them skips the rest in Celery too.
 
 The chord's callbacks are counted apart, because a chord that has ended no longer calls them.
 """
@@ -18,6 +18,8 @@ from contextvars import ContextVar
 from copy import copy
 from functools import partial
 from typing import Any
+
+from celery.signals import task_failure
 
 from microos._base.python.internals import read_internal
 from microos.integrations.celery._child import exiting_like_a_child, is_child
@@ -52,8 +54,15 @@ class Callbacks:
             self._begun = list(map(int, counts))
             self.is_resumed = True
 
-    def have_all_begun(self, request: Any) -> bool:
+    def have_hooks_begun(self, request: Any) -> bool:
         return self._begun[OWN] > len(request.errbacks or ())
+
+    def has_signal_begun(self, request: Any) -> bool:
+        return self._begun[OWN] > len(request.errbacks or ()) + 1
+
+    def begin_signal(self) -> None:
+        self._begun[OWN] += 1
+        self.store_progress()
 
     def store_progress(self) -> None:
         self._attempt.checkpoint(f"{self.outcome} {self._begun[CHORD]} {self._begun[OWN]}")
@@ -75,6 +84,7 @@ class Callbacks:
         if read_internal(backend, "_call_task_errbacks", None, project="Celery", effect=effect):
             backend._call_task_errbacks = partial(_call_errbacks, backend)
         backend.mark_as_failure = partial(_mark_as_failure, backend)
+        task_failure.send = _send_failure
         token = _reporting.set((self, id))
         try:
             yield
@@ -86,6 +96,12 @@ def _mark_as_failure(backend: Any, task_id: str, *arguments: Any, **keywords: An
     type(backend).mark_as_failure(backend, task_id, *arguments, **keywords)
     if (report := _reporting.get()) is not None and task_id == report[1]:
         report[0].begin_next(OWN)  # The hooks come next.
+
+
+def _send_failure(sender: Any, **keywords: Any) -> Any:
+    if (report := _reporting.get()) is not None and keywords.get("task_id") == report[1]:
+        report[0].begin_signal()
+    return type(task_failure).send(task_failure, sender, **keywords)
 
 
 def _call_errbacks(backend: Any, request: Any, *failure: Any) -> None:

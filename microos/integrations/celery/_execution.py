@@ -267,7 +267,11 @@ class _Delivery:
         # Before 5.7, Celery would fail a task that has succeeded, and after a time limit it does.
         if not self._is_requeued_after(outcome) and self._stored_meta()["status"] == states.SUCCESS:
             return error
-        if was_reported and (self._callbacks.have_all_begun(self._context()) or self._is_retried()):
+        have_hooks_begun = self._callbacks.have_hooks_begun(self._context())
+        if have_hooks_begun and not self._callbacks.has_signal_begun(self._context()):
+            with self._callbacks.calling_each_once(self._task.backend, self.request.id):
+                self._announce_failure(error)
+        if have_hooks_begun or (was_reported and self._is_retried()):
             return None if self._is_requeued_after(outcome) and not is_exhausted else error
 
         self._callbacks.store_progress()

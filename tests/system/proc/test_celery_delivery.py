@@ -374,3 +374,36 @@ class TestWithOneChild:
         """
 
         assert site.script(code) == "failed TaskRevokedError"
+
+
+@pytest.mark.srv
+def test_a_failure_is_announced_although_its_hook_crashes(tmp_path: Path) -> None:
+    source = """
+        class Deadly(app.Task):
+            def on_failure(self, error, id, *_):
+                note("hook", id)
+                os.kill(os.getpid(), signal.SIGKILL)
+
+            def after_return(self, status, result, id, *_):
+                note("returned", id)
+
+        signals.task_failure.connect(lambda task_id, **_: note("announced", task_id), weak=False)
+
+        @app.task(base=Deadly)
+        def raises(): raise ValueError
+
+        @app.task(base=Deadly, time_limit=1)
+        def hangs(): wait_for("gate")
+    """
+
+    def scenario(site: Site) -> list[str]:
+        site.start_worker()
+        for name in ("raises", "hangs"):
+            site.script(f"{name}.apply_async(task_id={name!r})")
+            site.wait_noted(f"hook {name}")
+            site.wait_noted(f"announced {name}")
+        return sorted(site.journal())
+
+    noted = on_both(tmp_path, source, scenario)
+
+    assert noted == ["announced hangs", "announced raises", "hook hangs", "hook raises"]
