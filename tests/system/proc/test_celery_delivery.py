@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from tests.support.celery_sites import Site, on_both, running_site
 from tests.support.processes import eventually
@@ -396,9 +398,12 @@ def test_a_failure_is_announced_although_its_hook_crashes(tmp_path: Path) -> Non
         def hangs(): wait_for("gate")
     """
 
+    # Older versions call no hooks after a time limit.
+    names = ["raises", "hangs"] if Version(version("celery")) >= Version("5.7") else ["raises"]
+
     def scenario(site: Site) -> list[str]:
         site.start_worker()
-        for name in ("raises", "hangs"):
+        for name in names:
             site.script(f"{name}.apply_async(task_id={name!r})")
             site.wait_noted(f"hook {name}")
             site.wait_noted(f"announced {name}")
@@ -406,4 +411,4 @@ def test_a_failure_is_announced_although_its_hook_crashes(tmp_path: Path) -> Non
 
     noted = on_both(tmp_path, source, scenario)
 
-    assert noted == ["announced hangs", "announced raises", "hook hangs", "hook raises"]
+    assert noted == sorted(f"{what} {name}" for what in ("announced", "hook") for name in names)
