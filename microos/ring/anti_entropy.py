@@ -16,8 +16,8 @@ entry's version is at or below the watermark and no in-sync source stores the ke
 been deleted and its tombstone purged. Such entries are dropped when the fill completes. If a
 subsequent source reports a higher watermark, the fill restarts.
 
-A fill also inherits each source's open promises, and stores no entry that a promise rules out. It
-waits for a Paxos round to rewrite such a key instead (`slot_transfer.py`).
+A fill also inherits each source's promises, and may leave keys in doubt (`slot_transfer.py`). Paxos
+rounds then rewrite those keys in the background, a few at a time.
 
 The age at which tombstones are purged depends on memory pressure:
 
@@ -38,6 +38,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
+from itertools import islice
 from math import ceil, inf
 
 import msgspec
@@ -46,7 +47,7 @@ from microos._base import limits
 from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import jittered
 from microos._base.timing.hlc import COUNTER_BITS
-from microos.ring.entry import stamp_of, version_bytes
+from microos.ring.entry import stamp_of, version_bytes, version_of
 from microos.ring.messages import AnyRingResponse, CompareDigestsRequest, CompareDigestsResponse
 from microos.ring.operation import ROUND_DURATION_MAX
 from microos.ring.quorum import sources_needed
@@ -84,10 +85,8 @@ by a single owner may be lost if that owner fails, but it shouldn't be lost mere
 is reassigned.
 """
 
-ROUND_WAIT = 5.0
-"""Seconds that a fill waits for Paxos rounds. Those are impossible once a slot has lost its quorum,
-and the entries in question may then be the only copies of acknowledged writes.
-"""
+DOUBTS_PER_INTERVAL = 64
+"""The number of keys in doubt that get a Paxos round in each `PURGE_INTERVAL`."""
 
 TRANSFER_BURST = 0.1
 """The burst allowance of the transfer rate limit, in seconds."""
@@ -118,10 +117,6 @@ class ReplicaFill(msgspec.Struct):
     """The in-sync sources that have been fully merged into this replica."""
     merged: OrderedSet[ReplicaOwner] = msgspec.field(default_factory=OrderedSet)
     """All sources that have been fully merged, whether or not they are in sync."""
-    waiting_since: float | None = None
-    """When the fill first needed a Paxos round, or None if it hasn't."""
-    retry_at: float = -inf
-    """When to see whether such a round has finished."""
 
 
 class AntiEntropy:
@@ -189,7 +184,8 @@ class AntiEntropy:
     @property
     def deadline(self) -> float:
         fetch_at = self._rate_limit_until - TRANSFER_BURST if self._throttled else inf
-        purge_at = self._purge_at if self.replica.store.tombstones else inf
+        has_leftovers = self.replica.store.tombstones or self.replica.promises.doubts
+        purge_at = self._purge_at if has_leftovers else inf
         return min(self._fill_at, self._compare_at, purge_at, self._drop_at, fetch_at)
 
     @property
@@ -328,6 +324,7 @@ class AntiEntropy:
             self._begin_due_handovers(now)
         if now >= self._purge_at:
             self._purge_at = now + PURGE_INTERVAL
+            self._resolve_doubts(now)
             self._purge_some(now)
 
     # Filling new replicas.
@@ -420,8 +417,6 @@ class AntiEntropy:
         for slot, fill in self._fills.items():
             if slot in self._busy_slots:
                 continue  # A slot only has one transfer at a time.
-            if now < fill.retry_at:
-                continue
             if is_backing_off and slot in self._out_of_memory_slots:
                 continue  # There was no room for its entries a moment ago.
             for owner in ring.current(slot):
@@ -500,23 +495,33 @@ class AntiEntropy:
     def is_filling(self, slot: int) -> bool:
         return slot in self._fills
 
-    def leave_to_round(self, slot: int, name: bytes, promised: bytes, now: float) -> bool:
-        """Have a newer ballot decide about a key, or return False if we can't wait for that."""
-        waited = 0.0
-        fill = self._fills.get(slot)
-        if fill is not None:
-            if fill.waiting_since is None:
-                fill.waiting_since = now
-            waited = now - fill.waiting_since
-            if waited >= ROUND_WAIT:
-                return False
-            fill.retry_at = now + FILL_RETRY_DELAY
+    def has_counted_source(self, slot: int) -> bool:
+        """Return whether a fill has merged an in-sync source, which may be this replica."""
+        return slot in self.replica.synced or bool(self._fills[slot].counted)
 
-        # A recent ballot will probably rewrite the key itself, unless we preempt it. But a client
-        # that polls a held lock keeps the promise recent, and never writes.
-        if max(waited, self.replica.stamps.age(stamp_of(promised), now)) > ROUND_DURATION_MAX:
+    def leave_to_round(self, slot: int, name: bytes, promised: bytes, now: float) -> None:
+        """Have a newer ballot decide about a key."""
+        # A recent ballot will probably rewrite the key itself, unless we preempt it.
+        if self.replica.stamps.age(stamp_of(promised), now) > ROUND_DURATION_MAX:
             self.context.resolve(slot, name)
-        return True
+
+    def _resolve_doubts(self, now: float) -> None:
+        """Drop the doubts that newer entries have ended, and start rounds for some of the rest."""
+        promises = self.replica.promises
+        rounds_left = DOUBTS_PER_INTERVAL
+        for slot, doubts in list(promises.doubts.items()):
+            if rounds_left == 0:
+                break
+            stored = self.replica.store.entries_by_name(slot)
+            remaining = {
+                name: ballot
+                for name, ballot in doubts.items()
+                if version_of(stored.get(name)) < ballot
+            }
+            promises.keep_doubts(slot, remaining)
+            for name in list(islice(remaining, rounds_left)):
+                self.leave_to_round(slot, name, promises.promised(slot, name), now)
+                rounds_left -= 1
 
     def filled(self, slot: int, stored: int, is_full: bool, now: float) -> None:
         """Record how many fetched entries were stored, and whether the store ran out of memory."""

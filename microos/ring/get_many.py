@@ -161,7 +161,8 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
             # Find the entry that this owner's head has to confirm.
             if slot in synced:
                 entry = store.use(slot, name, now_ms)  # We have a replica of our own.
-                if slot in promises.open and promises.is_in_doubt(slot, name, entry):
+                may_be_in_doubt = slot in promises.open or promises.doubts
+                if may_be_in_doubt and promises.is_in_doubt(slot, name, entry):
                     continue
             elif index not in self._first_heads:
                 self._first_heads[index] = head

@@ -51,6 +51,8 @@ class SavedReplicas(msgspec.Struct, frozen=True, array_like=True):
     """A bit set of the slots whose replicas were in sync, as current or as next ones."""
     stamp: int
     """Its version clock, which no ballot that it has promised exceeds."""
+    in_doubt: tuple[tuple[int, bytes], ...] = ()
+    """The slot and name of each key that a fill had left in doubt (`promises.py`)."""
 
     def is_in_sync(self, slot: int, ring: Ring) -> bool:
         """Return whether a replica still votes, given that it is a current one in `ring`."""

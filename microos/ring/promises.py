@@ -19,11 +19,16 @@ An upper bound may refuse a vote needlessly. That is safe, and only costs the wr
 (`late_put.py`). A write that is newer than its key's entry and races with nothing is never refused
 because of `highest`, however busy the slot's other keys are.
 
-Expiry and eviction are writes too, but a replica can't refuse them. If a value vanishes under an
-open promise, its successor may yet be accepted, so the replica reports the key as *in doubt*.
-
 Promises outlive changes of the ring, because a put keeps its version when it is sent to the new
-owners. Those inherit the open promises while they are filled (`slot_transfer.py`).
+owners. Those inherit the open promises and the floor while they are filled (`slot_transfer.py`).
+
+There are two changes below a promise that a replica can't refuse. The ballot's owner has overlooked
+them and may yet succeed, so the replica reports the key as *in doubt*, and only a Paxos round can
+read it:
+
+- A value expires or is evicted.
+- A fill brings an entry that some of its sources lack. It may be an acknowledged write whose other
+  copies are out of reach, or one that those sources would refuse.
 
 Source: the acceptor in Lamport, "Paxos Made Simple" (2001), §2.2.
 
@@ -60,6 +65,11 @@ class Promises:
         self.highest: dict[int, bytes] = {}
         """For each slot, an upper bound on all ballots. Nothing above it is ever refused."""
         self._floors: dict[int, bytes] = {}
+        self.doubts: dict[int, dict[bytes, bytes]] = {}
+        """For each slot in which a fill has left doubts, the version that ends each one, by name.
+
+        Removing anything replaces the whole dictionary, so that other threads can notice it.
+        """
 
     def floor(self, slot: int) -> bytes:
         """Return the ballot that counts as promised for every key of the slot."""
@@ -75,10 +85,13 @@ class Promises:
         return max(self.open_ballot(slot, name), self.floor(slot))
 
     def is_in_doubt(self, slot: int, name: bytes, entry: bytes | None) -> bool:
-        """Return whether a key is absent only because its value vanished under an open promise.
+        """Return whether the key's entry, or its absence, mustn't count as a vote in a read.
 
         Threads: any.
         """
+        doubts = self.doubts.get(slot)
+        if doubts is not None and version_of(entry) < doubts.get(name, NO_VERSION):
+            return True
         promise = self.open.get(slot, _NO_PROMISES).get(name)
         if promise is None or not promise.is_perishable:
             return False
@@ -107,6 +120,20 @@ class Promises:
             if not promises:
                 del self.open[slot]
 
+    def doubt(self, slot: int, name: bytes, version: bytes) -> None:
+        """Put a key in doubt if its entry, which not all sources have, is below a promise."""
+        promised = self.promised(slot, name)
+        if version < promised:
+            self.doubts.setdefault(slot, {})[name] = promised
+
+    def keep_doubts(self, slot: int, remaining: dict[bytes, bytes]) -> None:
+        """Drop all of a slot's doubts but these, and move the slot behind the others."""
+        doubts = dict(self.doubts)
+        del doubts[slot]
+        if remaining:
+            doubts[slot] = remaining
+        self.doubts = doubts
+
     def raise_highest(self, slot: int, ballot: bytes) -> None:
         """Note that ballots up to this one may have been used for any key of the slot."""
         if ballot > self.highest.get(slot, NO_VERSION):
@@ -123,6 +150,8 @@ class Promises:
         self.open.pop(slot, None)
         self.highest.pop(slot, None)
         self._floors.pop(slot, None)
+        if slot in self.doubts:
+            self.keep_doubts(slot, {})
 
     def check(self) -> None:
         """Assert all invariants."""
@@ -130,6 +159,7 @@ class Promises:
             assert 0 < len(promises) <= SLOT_PROMISES_MAX
             assert all(promise.ballot <= self.highest[slot] for promise in promises.values())
         assert all(floor <= self.highest[slot] for slot, floor in self._floors.items())
+        assert all(self.doubts.values())
 
 
 _NO_PROMISES: Mapping[bytes, Promise] = {}

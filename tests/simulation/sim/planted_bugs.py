@@ -634,6 +634,15 @@ PLANTED_BUGS = (
         "test_fill_inherits_the_promises_of_a_source_with_equal_entries",
     ),
     PlantedBug(
+        name="trusts-a-copy-below-a-promise",
+        breaks="After a migration, readers see a put, and then an update that has overlooked it.",
+        module="microos.ring.promises",
+        text="if version < promised:",
+        replacement="if False:",
+        scenario="tests/unit/ring/test_doubts.py::"
+        "test_update_does_not_follow_a_write_that_it_overlooked",
+    ),
+    PlantedBug(
         name="adds-an-increment-again-after-a-conflict",
         breaks="A retried increment is added to a value that may already include it.",
         module="microos.ring.increment",

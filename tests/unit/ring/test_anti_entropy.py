@@ -14,7 +14,6 @@ from microos.ring.anti_entropy import (
     EXTRA_SOURCES_WAIT,
     LEAVING_GRACE,
     PURGE_INTERVAL,
-    ROUND_WAIT,
     TRANSFER_BURST,
     AntiEntropy,
 )
@@ -258,7 +257,7 @@ def test_fill_inherits_the_promises_of_a_source_with_equal_entries() -> None:
 
     harness.respond(CompareDigestsResponse(0, 1000, 1, (slot,), promising=(slot,)))
     harness.respond(compared(slot))
-    harness.respond(listing(OpenPromise(b"b\0k", ballot, False, bytes(16))))
+    harness.respond(listing(OpenPromise(b"b\0k", ballot, False)))
 
     assert harness.replica.is_in_sync(slot)
     rejection = harness.replica.vote(slot, b"b\0k", value(harness.version(2.0)), harness.now)
@@ -267,17 +266,14 @@ def test_fill_inherits_the_promises_of_a_source_with_equal_entries() -> None:
 
 
 @pytest.mark.parametrize("first", ["entry", "promise"])
-@pytest.mark.parametrize("is_round_possible", [True, False])
-def test_fill_leaves_an_entry_that_a_source_would_refuse_to_a_round(
-    first: str, is_round_possible: bool
-) -> None:
+def test_fill_doubts_an_entry_that_a_source_would_refuse(first: str) -> None:
     harness, slot = joining()
     harness.up = "abd"
     put, ballot = value(harness.version(3.0)), harness.version(2.0)
     has_entry = "a" if first == "entry" else "b"
 
-    def exchange(seconds: float) -> None:
-        harness.wait(seconds)
+    for _ in range(3):
+        harness.wait(0.2)
         while harness.asks:
             _, source, request = harness.asks[0]
             if isinstance(request, CompareDigestsRequest):
@@ -287,28 +283,21 @@ def test_fill_leaves_an_entry_that_a_source_would_refuse_to_a_round(
             elif source == owner(has_entry):
                 harness.respond(listing(names=((b"b\0k", version_of(put)),)))
             else:
-                harness.respond(listing(OpenPromise(b"b\0k", ballot, False, bytes(16))))
-
-    for _ in range(3):
-        exchange(0.2)
-    assert harness.decided
-    assert not harness.replica.is_in_sync(slot)
-
-    if is_round_possible:
-        harness.stamps.observe(harness.stamp(), harness.now)
-        harness.keep(slot, b"b\0k", value(harness.version(0.0), flags=CONDITIONAL))
-    exchange(0.2 if is_round_possible else ROUND_WAIT)
+                harness.respond(listing(OpenPromise(b"b\0k", ballot, False)))
 
     assert harness.replica.is_in_sync(slot)
-    assert len(harness.replica.store) == 1
+    assert harness.replica.store.get(slot, b"b\0k", 0) == put
+    assert harness.replica.promises.is_in_doubt(slot, b"b\0k", put)
+    harness.wait(PURGE_INTERVAL)
+    assert harness.decided
 
 
-def test_fill_starts_a_round_if_one_ballot_after_another_writes_nothing() -> None:
+def test_fill_is_not_held_up_if_one_ballot_after_another_writes_nothing() -> None:
     harness, slot = joining()
     harness.up = "abd"
     held = value(harness.version(3.0))
 
-    for _ in range(8):  # A client polls a lock that is held.
+    for _ in range(3):  # A client polls a lock that is held.
         ballot = harness.version(0.0)
         harness.replica.promises.make(slot, b"b\0k", Promise(ballot, is_perishable=False))
         harness.wait(0.2)
@@ -321,8 +310,8 @@ def test_fill_starts_a_round_if_one_ballot_after_another_writes_nothing() -> Non
             else:
                 harness.respond(listing(names=((b"b\0k", version_of(held)),)))
 
-    assert not harness.replica.is_in_sync(slot)
-    assert harness.decided
+    assert harness.replica.is_in_sync(slot)
+    assert not harness.replica.promises.is_in_doubt(slot, b"b\0k", held)
 
 
 def rejoining() -> tuple[Harness, int]:

@@ -202,8 +202,11 @@ def test_late_put_that_a_later_put_has_replaced_overtakes_no_others() -> None:
 
     cluster.deliver()
 
-    assert isinstance(cluster["d"].done[number], int)
+    unseen = cluster["d"].done[number]
+    assert isinstance(unseen, int)
     assert cluster.count(PaxosPrepare) == 0
+    assert first < unseen < version(cluster.get())
+    assert isinstance(cluster.swap(unseen, 5), ConflictError)
     assert value(cluster.get()) == 4
 
 
