@@ -152,6 +152,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
         store = self.replica.store
         synced = self.replica.synced
         promises = self.replica.promises
+        has_lasting_doubts = promises.has_lasting_doubts
 
         for index, head in zip(indexes, heads, strict=True):
             slot, name = self.names[index]
@@ -161,7 +162,7 @@ class GetManyOperation(RingOperation, eq=False, kw_only=True):
             # Find the entry that this owner's head has to confirm.
             if slot in synced:
                 entry = store.use(slot, name, now_ms)  # We have a replica of our own.
-                may_be_in_doubt = slot in promises.open or promises.doubts
+                may_be_in_doubt = slot in promises.open or has_lasting_doubts
                 if may_be_in_doubt and promises.is_in_doubt(slot, name, entry):
                     continue
             elif index not in self._first_heads:

@@ -26,7 +26,8 @@ There are two changes below a promise that a replica can't refuse. The ballot's 
 them and may yet succeed, so the replica reports the key as *in doubt*, and only a Paxos round can
 read it:
 
-- A value expires or is evicted.
+- A value expires or is evicted. If the promise is no longer open, the slot's *perishable floor*
+  stands in for it, and all tombstones below that are in doubt.
 - A fill brings an entry that some of its sources lack. It may be an acknowledged write whose other
   copies are out of reach, or one that those sources would refuse.
 
@@ -65,6 +66,8 @@ class Promises:
         self.highest: dict[int, bytes] = {}
         """For each slot, an upper bound on all ballots. Nothing above it is ever refused."""
         self._floors: dict[int, bytes] = {}
+        self.perishable_floors: dict[int, bytes] = {}
+        """For each slot that has any, the highest perishable promise that its floor includes."""
         self.doubts: dict[int, dict[bytes, bytes]] = {}
         """For each slot in which a fill has left doubts, the version that ends each one, by name.
 
@@ -92,10 +95,18 @@ class Promises:
         doubts = self.doubts.get(slot)
         if doubts is not None and version_of(entry) < doubts.get(name, NO_VERSION):
             return True
+        floor = self.perishable_floors.get(slot)
+        if floor and entry is not None and is_tombstone(entry) and version_of(entry) < floor:
+            return True
         promise = self.open.get(slot, _NO_PROMISES).get(name)
         if promise is None or not promise.is_perishable:
             return False
         return entry is None or (is_tombstone(entry) and version_of(entry) < promise.ballot)
+
+    @property
+    def has_lasting_doubts(self) -> bool:
+        """Whether a key can be in doubt even though its slot has no open promise."""
+        return bool(self.doubts or self.perishable_floors)
 
     def has_any(self, slot: int) -> bool:
         """Return whether a new owner of the slot has anything to inherit."""
@@ -107,7 +118,8 @@ class Promises:
         promises.pop(name, None)  # This keeps the oldest promise first.
         if len(promises) >= SLOT_PROMISES_MAX:
             # A promise must never be broken, so the evicted one now applies to the whole slot.
-            self.raise_floor(slot, promises.pop(next(iter(promises))).ballot)
+            oldest = promises.pop(next(iter(promises)))
+            self.raise_floor(slot, oldest.ballot, is_perishable=oldest.is_perishable)
         promises[name] = promise
         self.raise_highest(slot, promise.ballot)
 
@@ -139,17 +151,29 @@ class Promises:
         if ballot > self.highest.get(slot, NO_VERSION):
             self.highest[slot] = ballot
 
-    def raise_floor(self, slot: int, ballot: bytes) -> None:
+    def raise_floor(self, slot: int, ballot: bytes, *, is_perishable: bool = False) -> None:
         """Promise a ballot for every key of the slot."""
+        if is_perishable and ballot > self.perishable_floors.get(slot, NO_VERSION):
+            self.perishable_floors[slot] = ballot
         if ballot > self.floor(slot):
             self._floors[slot] = ballot
             self.raise_highest(slot, ballot)
+
+    def highest_perishable(self) -> dict[int, bytes]:
+        """Return the perishable floors that the slots would have without any open promises."""
+        floors = dict(self.perishable_floors)
+        for slot, promises in self.open.items():
+            for promise in promises.values():
+                if promise.is_perishable:
+                    floors[slot] = max(promise.ballot, floors.get(slot, NO_VERSION))
+        return floors
 
     def forget(self, slot: int) -> None:
         """Drop the promises of a slot in which this node no longer votes."""
         self.open.pop(slot, None)
         self.highest.pop(slot, None)
         self._floors.pop(slot, None)
+        self.perishable_floors.pop(slot, None)
         if slot in self.doubts:
             self.keep_doubts(slot, {})
 

@@ -1,4 +1,4 @@
-"""A change of owners while a put, and an update that has overlooked it, are both uncertain."""
+"""An uncertain update must not surface after a put or an expiry that it has overlooked."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from microos.ring.messages import (
     MultiReadResponse,
     PaxosAccept,
     PaxosPrepare,
+    StoreTombstonesRequest,
 )
 from microos.ring.mirror import LoadedReplicas
 from microos.ring.promises import SLOT_PROMISES_MAX
 from microos.ring.replica import ABSTAINS, ABSTENTION_HEAD, Replica
 from microos.ring.ring import SLOTS
-from tests.unit.ring.harness import NAME, asks_for_clock
+from tests.unit.ring.harness import NAME, Harness, asks_for_clock
 from tests.unit.ring.log import Log, owner
 from tests.unit.ring.simulation import value
 from tests.unit.ring.test_late_puts import Cluster
@@ -30,7 +31,7 @@ FIRST, PUT, UPDATE = 1, 2, 3
 class Migration(Cluster):
     """One slot of a, c and b, whose owners the test replaces. Node e is the client."""
 
-    def __init__(self) -> None:
+    def __init__(self, ttl_ms: int = 0) -> None:
         super().__init__()
         self.log = Log().propose("abc")
         row = tuple(map(owner, "acb"))
@@ -38,12 +39,16 @@ class Migration(Cluster):
         for node in self.nodes.values():
             node.slot = self.slot
             node.core.check = lambda: None  # type: ignore[method-assign]  # It is slow.
-        self.first = self.put(FIRST)
+        self.first = self.put(FIRST, ttl_ms=ttl_ms)
 
     def strand_a_put_and_an_update(self, data: int | None = PUT) -> None:
         """Leave the put on a alone, and the update on c alone, with a promise from b."""
         put = self["e"].put(None if data is None else encode(data), clocks=False)
         self.deliver(lambda sender, ask: asks_for_clock(ask) or ask.owner.node_id == "a")
+        self.strand_an_update()
+        assert isinstance(self["e"].done[put], UncertainError)
+
+    def strand_an_update(self) -> None:
         self.wait(0.01)
         self["c"].up("bc")
         update = self["c"].write_if(Version(self.first), encode(UPDATE))
@@ -52,7 +57,6 @@ class Migration(Cluster):
         for node in self.nodes.values():
             while node.asks:
                 node.silent(node.asks[0].owner.node_id)
-        assert isinstance(self["e"].done[put], UncertainError)
         assert isinstance(self["c"].done[update], UncertainError)
 
     def raise_floor(self, name: str) -> None:
@@ -101,6 +105,15 @@ class Migration(Cluster):
         assert self.slot in self["c"].core.replica.synced
 
 
+def successor_of(node: Harness) -> Replica:
+    """Return the replica that a graceful restart would leave."""
+    replica = node.core.replica
+    successor = Replica(replica.me, replica.store, replica.stamps)
+    successor.loaded = LoadedReplicas(replica.store, replica.describe_for_saving(node.now))
+    successor.change_ring(replica.ring)
+    return successor
+
+
 def is_round(ask: SendRingRequest) -> bool:
     return isinstance(ask.request, PaxosPrepare | PaxosAccept)
 
@@ -142,12 +155,9 @@ def test_entry_in_doubt_is_no_vote_in_any_read_even_after_a_restart() -> None:
     cluster = left_in_doubt()
     node, slot, ring = cluster["d"], cluster.slot, cluster.log.state.ring()
     replica = node.core.replica
-    successor = Replica(replica.me, replica.store, replica.stamps)
-    successor.loaded = LoadedReplicas(replica.store, replica.describe_for_saving(node.now))
-    successor.change_ring(ring)
     read = MultiReadRequest(replica.me.boot, ring.revision, 1, ((slot, NAME),), entries=0)
 
-    for each in (replica, successor):
+    for each in (replica, successor_of(node)):
         assert slot in each.synced
         assert each.peek(slot, NAME, ring.revision, node.now) is ABSTAINS
         response = each.serve(read, node.now)
@@ -178,3 +188,41 @@ def test_key_on_which_the_sources_agree_needs_no_round() -> None:
     assert cluster.read(up="ad") == FIRST
     assert cluster.count(PaxosPrepare) == 0
     assert not any(node.asks for node in cluster.nodes.values())
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_update_does_not_follow_an_expiry_once_its_promise_is_a_floor(has_moved: bool) -> None:
+    cluster = Migration(ttl_ms=20_000)
+    cluster.strand_an_update()
+    cluster.raise_floor("b")
+    if has_moved:
+        cluster.move_to("acd", up="abde")
+    cluster.wait(20.0)
+
+    assert cluster.read(up="ad" if has_moved else "ab") is None
+    cluster.bring_back_c(up="acd" if has_moved else "abc")
+
+    assert cluster.read(up="ac") is None
+
+
+def test_expiry_under_a_promise_stays_in_doubt_after_a_restart() -> None:
+    cluster = Migration(ttl_ms=20_000)
+    cluster.strand_an_update()
+    node = cluster["b"]
+    successor = successor_of(node)
+    revision = successor.ring.revision
+
+    assert value(successor.peek(cluster.slot, NAME, revision, node.now)) == FIRST
+    assert successor.peek(cluster.slot, NAME, revision, node.now + 20.0) is ABSTAINS
+
+
+def test_tombstone_is_not_purged_while_an_owner_has_its_possible_successor() -> None:
+    cluster = Migration(ttl_ms=20_000)
+    cluster.strand_an_update()
+    cluster.wait(20.0)
+    expired = cluster["a"].core.local_entry(cluster.slot, NAME)
+    assert expired is not None
+    revision = cluster["a"].core.ring.revision
+    request = StoreTombstonesRequest(owner("c").boot, revision, 1, cluster.slot, ((NAME, expired),))
+
+    assert cluster["c"].core.replica.serve(request, cluster["c"].now).code != 0
