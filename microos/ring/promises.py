@@ -26,7 +26,7 @@ There are two changes below a promise that a replica can't refuse. The ballot's 
 them and may yet succeed, so the replica reports the key as *in doubt*, and only a Paxos round can
 read it:
 
-- A value expires or is evicted. If the promise is no longer open, the slot's *perishable floor*
+- A value expires or is evicted. If the promise is no longer open, the slot's perishable floor
   stands in for it, and all tombstones below that are in doubt.
 - A fill brings an entry that some of its sources lack. It may be an acknowledged write whose other
   copies are out of reach, or one that those sources would refuse.
