@@ -230,8 +230,9 @@ def setup(
     """Configure logging for the process, covering both `logging` and `microos.log`.
 
     Call this once, at startup. It replaces any handlers installed by uvicorn, gunicorn, or an
-    earlier call to `setup` or `logging.basicConfig`. Output is written from background threads, so
-    logging never blocks.
+    earlier call to `setup` or `logging.basicConfig`. Its outputs, its level and the existing
+    loggers outlast a later `fileConfig`, `dictConfig` or `basicConfig`. Output is written from
+    background threads, so logging never blocks.
 
     Args:
         level: The root logger's level, as a number or as `debug`, `info`, `warning` or `error`.
@@ -254,6 +255,8 @@ def setup(
         ValueError: If `level` is unknown or `rate_max` is not positive.
         OSError: If the file can't be opened for writing.
     """
+    from microos.log._reconfiguration import guard_configuration  # This loads `logging.config`.
+
     root_level = level if isinstance(level, int) else level_number(level)
     if not rate_max > 0.0:  # This rejects NaN too.
         raise ValueError(f"rate_max must be positive (or math.inf for no limit), got {rate_max}")
@@ -271,6 +274,7 @@ def setup(
             outputs.append(LogOutput(formatter, StandardStream(_STDERR, "standard error")))
 
         install(outputs, root_level)
+        guard_configuration(_restore_outputs)
         if sys.excepthook is sys.__excepthook__:  # Leave anyone else's hook in place.
             sys.excepthook = _log_uncaught
 
@@ -292,9 +296,7 @@ def install(outputs: Sequence[LogOutput], level: int) -> None:
     """Send all records of the process to `outputs`, and set the level of the root logger."""
     global _handler
     root = logging.getLogger()
-    for handler in list(root.handlers):
-        if type(handler) is logging.StreamHandler:
-            root.removeHandler(handler)
+    _remove_console_handlers()
     for name in SERVERS:
         logger = logging.getLogger(name)
         logger.handlers.clear()
@@ -302,6 +304,22 @@ def install(outputs: Sequence[LogOutput], level: int) -> None:
     _handler = BackgroundHandler(outputs)
     root.addHandler(_handler)
     root.setLevel(level)
+
+
+def _remove_console_handlers() -> None:
+    for handler in list(logging.root.handlers):
+        if type(handler) is logging.StreamHandler:
+            logging.root.removeHandler(handler)
+
+
+def _restore_outputs(level: int) -> None:
+    """Put our handler back if a configuration has removed it, and the root level if that rose."""
+    if _handler is None or _handler in logging.root.handlers:
+        return
+    if any(isinstance(output.destination, StandardStream) for output in _handler.outputs):
+        _remove_console_handlers()  # They would print each line a second time.
+    logging.root.addHandler(_handler)
+    logging.root.setLevel(min(level, logging.root.level))
 
 
 def uninstall() -> None:
