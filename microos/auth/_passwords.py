@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from hashlib import sha256
 from hmac import compare_digest
+from urllib.parse import unquote_plus
 
 from microos._base.python.extras import missing_extra
 from microos._base.security.keyring import DecryptionError, Keyring
@@ -47,6 +48,20 @@ SCORED_LENGTH = 40
 
 class GeneratedSecret(str):
     """Marks a secret as having 256 random bits, as opposed to one that somebody chose."""
+
+
+class BasicSecret(str):
+    """Marks a secret from Basic authentication, which may or may not be form-encoded.
+
+    RFC 6749 (§2.3.1) has clients encode it, but curl and Authlib don't, and `a+b` doesn't say which
+    kind of client has sent it.
+    """
+
+
+def readings_of(secret: str) -> list[str]:
+    """Return the secrets that a client may have meant."""
+    decoded = unquote_plus(secret) if isinstance(secret, BasicSecret) else secret
+    return [secret] if decoded == secret else [secret, decoded]
 
 
 class WeakPasswordError(RejectedError, ValueError):

@@ -208,16 +208,18 @@ class SecretChecker:
         stored_hash = "" if account is None or account.is_disabled else account.secret
         # A generated secret can't be guessed, so accept it before checking the limits. Otherwise, a
         # stranger's wrong guesses could lock its owner out.
-        if passwords.matches_generated(secret, stored_hash):
+        readings = passwords.readings_of(secret)
+        if any(passwords.matches_generated(each, stored_hash) for each in readings):
             return True
 
         self._guesses.check(name, client, self._clock.now())
         async with self._hashes:
             # Check again, because other guesses may have failed while we waited for our turn.
             self._guesses.check(name, client, self._clock.now())
-            if await self._run_in_thread(passwords.verify_secret, secret, stored_hash):
-                self._guesses.record_success(name, client)
-                return True
+            for each in readings:
+                if await self._run_in_thread(passwords.verify_secret, each, stored_hash):
+                    self._guesses.record_success(name, client)
+                    return True
             self._guesses.record_failure(name, client, self._clock.now())
             return False
 

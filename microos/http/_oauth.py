@@ -45,6 +45,7 @@ import msgspec
 from microos._admin.web.responses import RawResponse
 from microos._base.security.access import command_scope
 from microos.auth._logins import check_login_scopes
+from microos.auth._passwords import BasicSecret
 from microos.auth._tokens import claims_of
 from microos.errors import (
     MicroosError,
@@ -477,14 +478,12 @@ def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, s
         raise _oauth_error(
             "invalid_client", "the Authorization header cannot be decoded"
         ) from error
-    # Many clients don't form-encode their credentials, so don't decode plus signs as spaces.
-    name = unquote(name)
-    secret = unquote(secret)
+    name = unquote(name)  # A name has no space or percent sign, so it has only one reading.
     if "client_secret" in form or form.get("client_id", name) != name:
         raise _oauth_error(
             "invalid_request", "only one client authentication method may be used per request"
         )
-    return name, secret
+    return name, BasicSecret(secret)
 
 
 def _oauth_error(code: str, description: str) -> RejectedError:
