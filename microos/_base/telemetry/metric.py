@@ -15,9 +15,11 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import wraps
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from math import ceil, floor, log2
-from typing import ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar, cast
 
 from microos._base import limits
 from microos._base.telemetry.distribution import Distribution
@@ -194,7 +196,7 @@ class HistogramSeries:
             self._distribution.add(value)
 
     def time(self) -> Timer:
-        """Return a context manager that observes the duration of its block, in seconds."""
+        """Return a context manager or decorator that observes a duration, in seconds."""
         return Timer(self)
 
     def read(self) -> Distribution:
@@ -208,11 +210,14 @@ class HistogramSeries:
             self._distribution = Distribution()
 
 
+F = TypeVar("F", bound=Callable[..., Any])
+
+
 class Timer:
-    """A context manager that records the duration of its block in a histogram, in seconds.
+    """Records the duration of a `with` block, or of each call of a function, in seconds.
 
     Timers are created by `Histogram.time` and `HistogramSeries.time`. The duration is recorded even
-    if the block raises an exception.
+    if the code raises an exception.
 
     Args:
         series: The histogram series to record the duration in.
@@ -235,6 +240,29 @@ class Timer:
 
     def __exit__(self, *exception: object) -> None:
         self._series.observe(time.perf_counter() - self._started)
+
+    def __call__(self, function: F) -> F:
+        """Return a function that times each call of `function`.
+
+        Args:
+            function: A plain or an async function. The latter is timed until it has finished.
+
+        Raises:
+            TypeError: If it is a generator function, whose call returns before any work is done.
+        """
+        if isgeneratorfunction(function) or isasyncgenfunction(function):
+            raise TypeError("cannot time a generator's call; use `with histogram.time():` in it")
+
+        # Calls may overlap, so each gets a timer of its own.
+        def timed(*arguments: Any, **keywords: Any) -> Any:
+            with Timer(self._series):
+                return function(*arguments, **keywords)
+
+        async def timed_async(*arguments: Any, **keywords: Any) -> Any:
+            with Timer(self._series):
+                return await function(*arguments, **keywords)
+
+        return cast(F, wraps(function)(timed_async if iscoroutinefunction(function) else timed))
 
 
 S = TypeVar("S", CounterSeries, GaugeSeries, HistogramSeries)
@@ -555,7 +583,7 @@ class Histogram(Metric[HistogramSeries]):
         self.labels().observe(value)
 
     def time(self) -> Timer:
-        """Return a context manager that observes the duration of its block, in seconds.
+        """Return a context manager or decorator that observes a duration, in seconds.
 
         Raises:
             ValueError: If a label has no default. Call `labels(...).time()` instead.

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from inspect import iscoroutinefunction
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -150,3 +152,29 @@ def test_a_registry_polls_its_sources_on_every_collection() -> None:
     assert values_of(registry) == {"members": {(): 3.0}, "orders": {(): 1.0}}
     registry.remove_source(other.collect)
     assert values_of(registry) == {"orders": {(): 1.0}}
+
+
+async def test_a_timer_decorates_plain_and_async_functions(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr("microos._base.telemetry.metric.time", Mock(perf_counter=lambda: now[0]))
+    latency = Histogram("render_seconds", "Time to render.", registry=Registry())
+
+    @latency.time()
+    def render(depth: int) -> int:
+        now[0] += 1
+        return depth and render(depth - 1) + 1
+
+    @latency.time()
+    async def fetch() -> None:
+        now[0] += 10
+        raise KeyError
+
+    assert render(1) == 1
+    with pytest.raises(KeyError):
+        await fetch()
+
+    observed = latency.labels().read()
+    assert (observed.count, observed.sum) == (3, 2 + 1 + 10)
+    assert (render.__name__, iscoroutinefunction(fetch)) == ("render", True)
+    with pytest.raises(TypeError, match="generator"):
+        latency.time()(lambda: (yield))
