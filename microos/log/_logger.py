@@ -394,11 +394,10 @@ def context(**fields: Any) -> Iterator[None]:
     """
     # Omit the blocks that have exited, or a chain of copied contexts would grow without bound.
     open_blocks = [block for block in _context.get() if block]
-    token = _context.set((*open_blocks, fields))
+    _context.set((*open_blocks, fields))
     try:
         yield
     finally:
+        # Don't reset the variable. If this is a generator that is closed late, it has the fields of
+        # another request by now.
         fields.clear()
-        # `reset` fails if the block exits in a different context, as in FastAPI's thread pool.
-        with suppress(ValueError):
-            _context.reset(token)

@@ -1,1 +1,1 @@
-"""Callbacks, a resettable event, pooled tasks, and the lock for state that threads share."""
+"""Callbacks, context blocks, a resettable event, pooled tasks, and the lock for shared state."""

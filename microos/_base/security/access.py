@@ -19,13 +19,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Annotated, Any, Literal, NamedTuple, NoReturn
 
 import msgspec
 
 from microos._base import limits
+from microos._base.concurrency.blocks import ends_in_turn
 from microos._base.ordered_set import OrderedSet
 from microos._base.python.fields import closest_name
 from microos._base.security.audit import AuditRecord
@@ -282,26 +283,31 @@ class acting_as:
         None
     """
 
-    __slots__ = ("_identity", "_token")
+    __slots__ = ("_identity", "_is_entered", "_is_own", "outer")
 
     def __init__(self, identity: Identity | None) -> None:
         self._identity = identity
+        self._is_own = identity is None
+        self._is_entered = False
+        self.outer: acting_as | None = None
 
     def __enter__(self) -> None:
-        if hasattr(self, "_token"):
+        if self._is_entered:
             raise RuntimeError(
                 "an acting_as() context manager cannot be reused; call acting_as(identity) again "
                 "for each `with` block"
             )
         # Store this object in the context variable rather than the identity itself, so that
         # `end_acting` also takes effect in copied contexts.
-        self._token = _acting.set(None if self._identity is None else self)
+        self._is_entered = True
+        self.outer = _acting.get()
+        _acting.set(self)
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, *_: object) -> None:
         end_acting(self)
-        # The `with` block may exit in a different context, for example in FastAPI's thread pool.
-        with suppress(ValueError):
-            _acting.reset(self._token)
+        if ends_in_turn(self, _acting.get(), kind):
+            _acting.set(self.outer)
+            self.outer = None
 
 
 def end_acting(block: acting_as) -> None:
@@ -327,7 +333,7 @@ def acts_for_itself() -> bool:
     if actor.get() is not None:
         return False
     acting = _acting.get()
-    if acting is None:
+    if acting is None or acting._is_own:
         return True
     caller = acting._identity
     return caller is not None and caller.is_service

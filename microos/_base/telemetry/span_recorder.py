@@ -29,7 +29,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar, Token
+from contextvars import ContextVar
 from itertools import count
 from math import inf
 from random import Random as SystemRandom
@@ -39,6 +39,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos._base import limits
+from microos._base.concurrency.blocks import ends_in_turn
 from microos._base.failures.exceptions import is_load_symptom, unwrap_group
 from microos._base.telemetry.durations import SERVER_ERROR, SpanDurations, is_callers_fault
 from microos._base.telemetry.log_record import describe_error, safe_str
@@ -183,10 +184,13 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     """The node that responded. Only set if the call succeeded on its first attempt."""
     attempts: tuple[CallAttempt, ...] = ()
     """Every attempt of the call. Only set if the first attempt failed or was hedged."""
-    _context_token: Token[RecordedSpan | None] | None = None
-    """Restores the span that was current before this one. Only set inside the `with` block."""
+    _is_entered: bool = False
+    outer: RecordedSpan | None = None
+    """The span that was current when this one was entered."""
+    _is_abandoned: bool = False
+    """Whether it has ended out of turn (`ends_in_turn`), and must not become current again."""
     _external_token: Any = None
-    """Does the same for the `ExternalTracer`, if there is one."""
+    """Restores the current span of the `ExternalTracer`, if there is one."""
     is_failure: bool = False
     """Whether `error` is a failure, as opposed to a rejection or a cancellation."""
     traceback: tuple[str, ...] = ()
@@ -284,7 +288,10 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         self.trace.retain(is_symptom=is_symptom)
 
     def __enter__(self) -> Self:
-        self._context_token = _current.set(self)
+        if not (self._is_entered or self._is_abandoned):  # Or the outer spans could form a loop.
+            self.outer = _current.get()
+        self._is_entered = True
+        _current.set(self)
         if external_tracer is not None:
             self._external_token = external_tracer.enter(self)
         return self
@@ -293,15 +300,19 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         """End the span, buffer it, and decide whether its trace is worth storing."""
         # Every operation passes through here, so the common case calls as little as it can.
 
-        # Make the parent current again. There is no token if the span was never entered.
-        if self._context_token is not None:
-            if external_tracer is not None:
-                external_tracer.leave(self._external_token)
-            try:
-                _current.reset(self._context_token)
-            except ValueError:  # The block exited in another context, as in FastAPI's thread pool.
-                pass
-            self._context_token = None  # The token would keep the parent span alive.
+        if self._is_entered:
+            self._is_entered = False
+            current = _current.get()
+            if current is self or ends_in_turn(self, current, kind):
+                left = self
+                while left.outer is not None and left.outer._is_abandoned:
+                    left = left.outer
+                _current.set(left.outer)
+                if external_tracer is not None:
+                    external_tracer.leave(left._external_token)
+                self.outer = None  # The buffer would keep it alive.
+            else:
+                self._is_abandoned = True
 
         trace = self.trace
         recorder = trace.recorder
@@ -355,7 +366,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         finally:
             if tracer is not None:
                 tracer.leave(external_token)
-            with suppress(ValueError):  # See `__exit__`.
+            with suppress(ValueError):  # The block may exit in another context.
                 _current.reset(token)
 
 
@@ -874,7 +885,7 @@ def _portable(span: RecordedSpan) -> PortableSpan:
         name=safe_str(span.name),
         fields=fields,
         durations=None,
-        _context_token=None,
+        outer=None,
         _external_token=None,
     )
     # Omit each one's first field, `trace.recorder` and `span.trace`, which stay in this process.

@@ -1,0 +1,109 @@
+"""A generator that holds a span, a user or log fields, and ends during another request."""
+
+import logging
+from contextvars import Context
+
+import pytest
+
+import microos
+from microos._base.security.access import acts_for_itself
+from microos.auth import Identity, acting_as, current_identity
+
+
+def trace_id():
+    header = microos.trace.headers().get("traceparent")
+    return header and header.split("-")[1]
+
+
+def user():
+    identity = current_identity()
+    return identity and identity.name
+
+
+def log_fields():
+    records = []
+    handler = logging.Handler()
+    handler.emit = records.append
+    logger = logging.getLogger("blocks")
+    logger.addHandler(handler)
+    try:
+        microos.log.get("blocks").error("where")
+    finally:
+        logger.removeHandler(handler)
+    return records[0].msg.fields or None
+
+
+BLOCKS = {
+    "span": (microos.span, trace_id),
+    "user": (lambda name: acting_as(Identity(name, frozenset())), user),
+    "fields": (lambda name: microos.log.context(**{name: True}), log_fields),
+}
+
+
+def rows(block):
+    with block("ann"):
+        yield
+
+
+@pytest.mark.parametrize(
+    "end", [lambda generator: generator.close(), list], ids=["close", "finish"]
+)
+@pytest.mark.parametrize("kind", BLOCKS)
+def test_a_generator_that_ends_late_leaves_the_next_request_alone(kind, end):
+    block, read = BLOCKS[kind]
+
+    def requests():
+        generator = rows(block)
+        with block("ann"):
+            next(generator)
+        with block("bob"):
+            end(generator)
+            during = read()
+        return during, read()
+
+    def expected():
+        with block("bob"):
+            return read()
+
+    during, after = Context().run(requests)
+
+    assert during is not None
+    assert kind == "span" or during == Context().run(expected)
+    assert after is None
+
+
+def test_spans_stay_in_their_trace_when_an_abandoned_generator_around_them_is_closed():
+    def requests():
+        generator = rows(microos.span)
+        next(generator)
+        with microos.span("bob"):
+            before = trace_id()
+            generator.close()
+            assert trace_id() == before
+        assert trace_id() is None
+
+    Context().run(requests)
+
+
+def test_a_closed_generator_does_not_give_a_user_the_privileges_of_the_service():
+    def requests():
+        generator = rows(BLOCKS["user"][0])
+        next(generator)
+        with acting_as(Identity("bob", frozenset())):
+            generator.close()
+            assert user() == "bob"
+            assert not acts_for_itself()
+
+    Context().run(requests)
+
+
+def test_a_generator_that_is_closed_in_turn_restores_the_outer_span():
+    def request():
+        with microos.span("outer"):
+            before = microos.trace.headers()
+            generator = rows(microos.span)
+            next(generator)
+            generator.close()
+            assert microos.trace.headers() == before
+
+    Context().run(request)
