@@ -213,12 +213,15 @@ def metrics(target: CommandTarget, name: str | None, labels: Sequence[tuple[str,
 def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -> None:
     namespace = options["namespace"]
     if reveal:
-        from microos.config._secrets import resolve, secret_reader  # Only needed for --reveal.
+        # These are only needed for --reveal.
+        from microos.config._lookup import find_keys, resolve
+        from microos.config._secrets import secret_reader
 
         # Fetch the whole document, because decrypting a secret requires its location.
         state = target.call("config.get", path=document_name(path), sealed=True, **options)
         reader = secret_reader("decrypted", target.keyring(), [namespace])
-        state |= {"path": path, "value": resolve(state["value"], path, reader)}
+        keys = find_keys(path, [state["value"]])
+        state |= {"path": path, "value": resolve(state["value"], keys, reader)}
     else:
         state = target.call("config.get", path=path, **options)
     if state["value"] is None and not _config_exists(target, path, namespace):
@@ -235,11 +238,16 @@ def config_get(target: CommandTarget, path: str, reveal: bool, **options: Any) -
 
 def _config_exists(target: CommandTarget, path: str, namespace: str) -> bool:
     """Distinguish a stored null from a missing value, since `config.get` returns None for both."""
-    parent, _, field = path.rpartition(".")
-    if not parent:
+    segments = path.split(".")
+    if len(segments) == 1:
         return path in target.call("config.list", namespace=namespace)
-    fields = target.call("config.get", path=parent, namespace=namespace)["value"]
-    return isinstance(fields, dict) and field in fields
+    # The last key may contain dots, so its map is the nearest value above it.
+    for depth in reversed(range(1, len(segments))):
+        fields = target.call("config.get", path=".".join(segments[:depth]), namespace=namespace)
+        if fields["value"] is not None:
+            parent = fields["value"]
+            return isinstance(parent, dict) and ".".join(segments[depth:]) in parent
+    return False
 
 
 @custom("event search")

@@ -109,9 +109,10 @@ class Config(Handle):
     """The cluster's dynamic configuration, available as `node.config`. Don't instantiate it.
 
     A path is a document name, optionally followed by dot-separated field names, as in
-    `orders.limits.per_minute`. Every node holds a replica of the documents that it may read, so the
-    synchronous methods do no I/O. Writes go through the Raft log; if a write is cancelled, it may
-    or may not take effect.
+    `orders.limits.per_minute`. It also reaches an existing key that contains dots, such as a host
+    name. Every node holds a replica of the documents that it may read, so the synchronous methods
+    do no I/O. Writes go through the Raft log; if a write is cancelled, it may or may not take
+    effect.
 
     If the setting `config.namespace` selects a namespace such as `staging`, reads merge it over the
     default namespace, while writes, versions and the history belong to `staging` alone. A
@@ -152,7 +153,8 @@ class Config(Handle):
             namespace: The only namespace to use. By default, `config.namespace` applies.
 
         Raises:
-            RejectedError: If the value contains a secret that this process can't decrypt.
+            RejectedError: If the value contains a secret that this process can't decrypt, or an
+                ambiguous value from a local source, such as YAML's `no`. `value` can read those.
         """
         namespaces = self._resolver.namespaces(namespace)
         documents = self._resolver.documents_of(path, namespaces)
@@ -171,7 +173,8 @@ class Config(Handle):
                 `(secret)` (`"masked"`), or as they are stored (`"encrypted"`).
 
         Raises:
-            RejectedError: If the value contains a secret that this process can't decrypt.
+            RejectedError: If the value contains a secret that this process can't decrypt, or an
+                ambiguous value from a local source, such as YAML's `no`. `value` can read those.
         """
         namespaces = self._resolver.namespaces(namespace)
         documents = self._resolver.documents_of(path, namespaces)
@@ -450,11 +453,13 @@ class Config(Handle):
         started = self._clock.now()
         # This node may not have applied the requested version yet.
         await self._kernel.log.barrier(timeout=TIMEOUT if timeout is None else timeout)
-        data = self._cluster.earlier_value(path, version, namespace)
+        keys, data = self._cluster.earlier_value(path, version, namespace)
         reason = reason or f"rollback to version {version}"
         if timeout is not None:
             timeout = max(0.0, started + timeout - self._clock.now())
-        return await self._cluster.commit(path, data, namespace, timeout, if_version, reason)
+        return await self._cluster.commit(
+            path, data, namespace, timeout, if_version, reason, keys=keys
+        )
 
     def audit(
         self,
@@ -545,7 +550,7 @@ class Config(Handle):
         self._resolver.reject_unknown_prefix(path, namespaces)
         return tuple(
             msgspec.structs.replace(
-                source, value=self._cluster.value_at(path, namespaces, documents, "masked")
+                source, value=self._cluster.shown_at(path, namespaces, documents)
             )
-            for source, documents in self._resolver.layers(name, namespaces)
+            for source, documents in self._resolver.layers(path, namespaces)
         )

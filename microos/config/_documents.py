@@ -6,8 +6,9 @@ secrets from being replaced by plaintext. `_state_machine.py` applies the change
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import reduce
 from typing import Any
 
 import msgspec
@@ -18,7 +19,8 @@ from microos._base.python.arguments import require_seconds, require_str
 from microos._base.security.access import OWNER_NAME, actor
 from microos._base.timing.hlc import HybridClock
 from microos._base.types import Version
-from microos._base.values import UNTYPED
+from microos._base.values import UNTYPED, InvalidValueError
+from microos._base.values.shapes import ANY
 from microos._base.values.tags import MARKER
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
@@ -26,6 +28,7 @@ from microos.config._access import document_resource, require_write
 from microos.config._layers import (
     merge,
 )
+from microos.config._lookup import find_keys, has_value, resolve
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
@@ -37,6 +40,7 @@ from microos.config._paths import (
     BUILT_IN,
     DEFAULT,
     Namespaces,
+    over_default,
     parse_path,
     reject_namespace_prefix,
 )
@@ -48,10 +52,11 @@ from microos.config._secrets import (
     may_contain_secrets,
     preserves_secrets,
     reencrypt_secrets,
-    resolve,
     secret_reader,
 )
 from microos.config._state_machine import ConfigStateMachine
+from microos.config._typed import settle
+from microos.config._unsettled import as_written, may_contain_unsettled
 from microos.errors import ConflictError, RejectedError
 
 TIMEOUT = 5.0
@@ -64,9 +69,17 @@ class ClusterDocuments:
     Args:
         node_name: The name of this node, which is recorded as the author of its changes.
         on_event: A callback that receives the state machine's events.
+        below: Returns the documents of a name in this node's files and URL.
     """
 
-    def __init__(self, kernel: Kernel, node_name: str, on_event: Callable[[object], None]) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        node_name: str,
+        on_event: Callable[[object], None],
+        below: Callable[[str], list[bytes]],
+    ) -> None:
+        self._below = below
         self._kernel = kernel
         self._node_name = node_name
         self._access = kernel.access
@@ -100,13 +113,27 @@ class ClusterDocuments:
     def value_at(
         self, path: str, namespaces: Namespaces, documents: list[bytes], secrets: SecretsMode
     ) -> Any:
-        """Merge documents, given lowest layer first, and return the value at `path`."""
+        """Merge documents, given lowest layer first, and return the value at `path`.
+
+        Raises:
+            RejectedError: If it contains an unsettled value, or a secret that can't be decrypted.
+        """
         plain = self.plain_at(path, namespaces, documents, secrets)
         # Most documents have no tagged values, which a substring search proves cheaply. A secret
         # could hide one.
         if not any(MARKER in document or may_contain_secrets(document) for document in documents):
             return plain
+        if any(map(may_contain_unsettled, documents)):
+            try:
+                plain = settle(path, plain, ANY)
+            except InvalidValueError as error:
+                raise RejectedError(f"config {path!r} cannot be read: {error.problem}") from None
         return UNTYPED.convert(plain, "document")
+
+    def shown_at(self, path: str, namespaces: Namespaces, documents: list[bytes]) -> Any:
+        """Like `value_at`, but with secrets masked, and unsettled values as they were written."""
+        plain = self.plain_at(path, namespaces, documents, "masked")
+        return UNTYPED.convert(as_written(plain), "document")
 
     def plain_at(
         self, path: str, namespaces: Namespaces, documents: list[bytes], secrets: SecretsMode
@@ -115,20 +142,35 @@ class ClusterDocuments:
         if not documents:
             return None
 
-        value = None
-        has_secrets = False
+        layers = []
+        is_ordinary = True
         for document in documents:
-            has_secrets = has_secrets or may_contain_secrets(document)
-            value = merge(value, msgspec.msgpack.decode(document))
+            if may_contain_secrets(document) or may_contain_unsettled(document):
+                is_ordinary = False
+            layers.append(msgspec.msgpack.decode(document))
+        value = reduce(merge, layers)
+        keys = find_keys(path, layers)
+        if not is_ordinary:
+            return resolve(value, keys, secret_reader(secrets, self._kernel.keyring, namespaces))
 
-        if has_secrets:
-            # `resolve` follows the path too, and decrypts or masks the secrets that it finds.
-            return resolve(value, path, secret_reader(secrets, self._kernel.keyring, namespaces))
-
-        # The path's first segment names the document.
-        for field in path.split(".")[1:]:
-            value = value.get(field) if isinstance(value, dict) else None
+        # This is `resolve` without its search for secrets, which visits the whole value.
+        for key in keys[1:]:
+            value = value.get(key) if isinstance(value, dict) else None
         return value
+
+    def _keys_to_write(self, path: str, namespace: str, *above: Any) -> list[str]:
+        """Split a path so that a write reaches the dotted key that a read of it would find."""
+        segments = parse_path(path)
+        if len(segments) < 3:
+            return segments  # This only saves decoding the documents.
+        name = segments[0]
+        names = dict.fromkeys((name.partition("@")[0], name))
+        namespaces = over_default(namespace)
+        items = (self.state_machine.get(each, name) for each in namespaces for name in names)
+        documents = [item.document for item in items if item is not None]
+        if DEFAULT in namespaces:
+            documents[:0] = (document for name in names for document in self._below(name))
+        return find_keys(path, [*map(msgspec.msgpack.decode, documents), *above])
 
     async def write(
         self,
@@ -159,15 +201,17 @@ class ClusterDocuments:
         secret: bool = False,
         *,
         may_wait: bool = True,
+        keys: Sequence[str] = (),
     ) -> int:
         """Like `write`, for a change that has already been authorized.
 
         Args:
             may_wait: Whether background work waits here if the change is shed.
+            keys: The document's name and the keys below it, if they are already known.
         """
         if timeout is not None:
             require_seconds("timeout", timeout)
-        command = self.build_command(path, data, namespace, if_version, reason, secret)
+        command = self.build_command(path, data, namespace, if_version, reason, secret, keys)
         size = len(data or b"")
 
         async def commit(command: ConfigCommand, time_left: float) -> DocumentWritten:
@@ -198,21 +242,24 @@ class ClusterDocuments:
         if_version: int | None,
         reason: str,
         secret: bool,
+        keys: Sequence[str] = (),
     ) -> ConfigCommand:
         """Validate a write, and return its command for the Raft log.
 
         Args:
             data: The encoded value, or None to delete the value at `path`.
             secret: Whether to encrypt the value.
+            keys: As for `commit`.
         """
-        name, *fields = parse_path(path)
+        keys = keys or self._keys_to_write(path, namespace)
+        name, *fields = keys
         # A document that exists can be deleted, whatever its name.
         if data is not None or self.state_machine.get(namespace, name) is None:
             reject_namespace_prefix(path)
         if data is not None:
-            self.require_secrets_intact(path, data, namespace, is_secret=secret)
+            self.require_secrets_intact(keys, data, namespace, is_secret=secret)
             if secret:
-                data = self._encrypt(path, namespace, data)
+                data = self._encrypt(keys, namespace, data)
 
         if not isinstance(if_version, int | None):
             raise TypeError(f"if_version must be an int as returned by `set`, got {if_version!r}")
@@ -251,8 +298,10 @@ class ClusterDocuments:
             reason=reason,
         )
 
-    def earlier_value(self, path: str, version: int, namespace: str) -> bytes | None:
-        """Return the encoded value that `path` had in a version, or None if it had none.
+    def earlier_value(
+        self, path: str, version: int, namespace: str
+    ) -> tuple[Sequence[str], bytes | None]:
+        """Return the keys of `path` in a version, and its encoded value or None if it had none.
 
         Raises:
             RejectedError: If the version is not in the history.
@@ -267,67 +316,67 @@ class ClusterDocuments:
                 "`microos config history` to list the available versions"
             )
         if not item.document:
-            return None  # This version is a delete.
+            return (), None  # This version is a delete.
         if not fields:
-            return item.document
-        value = self.plain_at(path, (namespace,), [item.document], "encrypted")
-        # A null field must be restored as null, and only its parent tells it from a missing one.
-        parent_path, _, field = path.rpartition(".")
-        parent = self.plain_at(parent_path, (namespace,), [item.document], "encrypted")
-        exists = value is not None or (isinstance(parent, dict) and field in parent)
-        return encode_in_order(value) if exists else None
+            return (), item.document
+        document = msgspec.msgpack.decode(item.document)
+        keys = self._keys_to_write(path, namespace, document)
+        value = _stored_under(document, keys)
+        # A null field must be restored as null, whereas a missing one is deleted.
+        exists = value is not None or has_value(document, keys)
+        return keys, encode_in_order(value) if exists else None
 
     def require_secrets_intact(
-        self, path: str, data: bytes, namespace: str, *, is_secret: bool
+        self, keys: Sequence[str], data: bytes, namespace: str, *, is_secret: bool
     ) -> None:
         """Reject a change that would store a secret as plaintext, or corrupt it.
 
         Args:
+            keys: The document's name and the keys below it.
             is_secret: Whether the new value is going to be encrypted as a whole.
 
         Raises:
-            RejectedError: If `path` points into a secret, if the new value has plaintext where a
+            RejectedError: If `keys` lead into a secret, if the new value has plaintext where a
                 secret is stored, or if it was copied from a value with masked secrets.
         """
+        path = ".".join(keys)
         if contains_mask(data):
             raise RejectedError(
                 f"the new value of config {path!r} contains '(secret)', the placeholder for a "
                 "masked secret; update the non-secret fields individually"
             )
 
-        self._require_secrets_kept(path, data, namespace, is_secret=is_secret)
+        self._require_secrets_kept(keys, data, namespace, is_secret=is_secret)
         # A process that overlays this namespace may be writing back a secret that it inherited.
         if namespace not in (DEFAULT, BUILT_IN):
-            self._require_secrets_kept(path, data, DEFAULT, is_secret=is_secret)
+            self._require_secrets_kept(keys, data, DEFAULT, is_secret=is_secret)
 
     def _require_secrets_kept(
-        self, path: str, data: bytes, namespace: str, *, is_secret: bool
+        self, keys: Sequence[str], data: bytes, namespace: str, *, is_secret: bool
     ) -> None:
         """Raise if writing `data` would replace a secret with plaintext, or change part of one."""
-        name, *fields = path.split(".")
-        item = self.state_machine.get(namespace, name)
+        item = self.state_machine.get(namespace, keys[0])
         if item is None or not may_contain_secrets(item.document):
             return  # There is no secret to overwrite.
 
-        def stored_at(location: str) -> Any:
-            return self.plain_at(location, (namespace,), [item.document], "encrypted")
-
-        parent_path, _, _ = path.rpartition(".")
-        if fields and is_encrypted(stored_at(parent_path)):
+        path = ".".join(keys)
+        document = msgspec.msgpack.decode(item.document)
+        if len(keys) > 1 and is_encrypted(_stored_under(document, keys[:-1])):
             raise _overwrites_secret(path)  # A secret can only be replaced as a whole.
         if is_secret:
             return  # The new value will contain no plaintext.
-        if not preserves_secrets(stored_at(path), msgspec.msgpack.decode(data)):
+        if not preserves_secrets(_stored_under(document, keys), msgspec.msgpack.decode(data)):
             raise _overwrites_secret(path)
 
-    def _encrypt(self, path: str, namespace: str, data: bytes) -> bytes:
+    def _encrypt(self, keys: Sequence[str], namespace: str, data: bytes) -> bytes:
+        path = ".".join(keys)
         keyring = self._kernel.keyring
         if keyring is None:
             raise RejectedError(
                 f"config {path!r} cannot be encrypted because no cluster secret is configured; "
                 "generate one with `microos keygen` and set it on every node"
             )
-        return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12), namespace, path)
+        return encrypt_secret(data, keyring, self._kernel.runtime.entropy(12), namespace, keys)
 
     async def _reencrypt(self) -> None:
         """Re-encrypt the secrets that were encrypted with an earlier cluster secret."""
@@ -366,6 +415,11 @@ class ClusterDocuments:
         return HandoverBacklog(
             remaining=count, description=f"{count} documents", has_recipient=False
         )
+
+
+def _stored_under(document: Any, keys: Sequence[str]) -> Any:
+    """Return a value as it is stored, or the secret that `keys` lead into."""
+    return resolve(document, keys, secret_reader("encrypted", None, ()))
 
 
 def _overwrites_secret(path: str) -> RejectedError:

@@ -21,9 +21,21 @@ class ConfigEdits:
     """Reads documents as they are stored, and tries out changes without writing them."""
 
     def __init__(self, resolver: ConfigResolver, values: DeclaredValues) -> None:
+        self._resolver = resolver
         self._cluster = resolver.cluster
         self._state_machine = resolver.cluster.state_machine
         self._values = values
+
+    def version(self, path: str, namespace: str) -> int:
+        """Return the version of a document, without reading its values."""
+        name = parse_path(path)[0]
+        self._cluster.require_read(namespace, name)
+        return self._state_machine.version_of(namespace, name)
+
+    def effective(self, path: str, namespace: str) -> Any:
+        """Return this node's value for display, even if `Config.get` would find it ambiguous."""
+        documents = self._resolver.documents_of(path, (namespace,))
+        return self._cluster.shown_at(path, (namespace,), documents)
 
     def stored_history(self, path: str, namespace: str) -> dict[int, Any]:
         """Return the stored representation of `path` in each retained version, oldest first."""

@@ -13,16 +13,18 @@ form, so that readers can't mutate them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
 import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import encode_in_order
+from microos._base.values.shapes import Shape
 from microos._base.values.tags import UNSET, is_tag, mark_as_set
 from microos.config._secrets import is_encrypted
-from microos.config._state_machine import is_plain
+from microos.config._state_machine import count_values, is_plain
+from microos.config._unsettled import BLANK, is_unsettled
 
 ConfigLayer = Literal["file", "url", "cluster", "environment", "override"]
 """The kinds of configuration source, from lowest to highest precedence."""
@@ -83,6 +85,10 @@ class LocalSource:
         self.error = ""
         self._read_at: float | None = None
 
+    def document(self, name: str, lower: list[bytes], path: str, shape: Shape) -> bytes | None:
+        """Return a document to merge over `lower`, for a reader of the type `shape` at `path`."""
+        return self.documents.get(name)
+
     def replace(self, documents: Mapping[str, bytes], now: float) -> list[str]:
         """Replace the documents, and return the names of those that changed."""
         before = self.documents
@@ -107,7 +113,7 @@ class LocalSource:
 def merge(lower: Any, upper: Any) -> Any:
     """Return `upper` deep-merged over `lower`, without mutating either."""
     if not (is_map(lower) and is_map(upper)):
-        return upper
+        return lower if upper == BLANK and is_map(lower) else upper
     merged = dict(lower)
     for key, value in upper.items():
         if key != UNSET:
@@ -119,8 +125,10 @@ def merge(lower: Any, upper: Any) -> Any:
 
 
 def is_map(plain: Any) -> bool:
-    """Return whether plain data is a real map, rather than an encrypted or tagged value."""
-    return isinstance(plain, dict) and not is_encrypted(plain) and not is_tag(plain)
+    """Return whether plain data is a real map, rather than a single value stored as one."""
+    if not isinstance(plain, dict):
+        return False
+    return len(plain) != 1 or not (is_encrypted(plain) or is_tag(plain) or is_unsettled(plain))
 
 
 def apply_changes(stored: Any, before: Any, after: Any) -> Any:
@@ -179,46 +187,47 @@ def encode_documents(source: Any) -> dict[str, bytes]:
     Raises:
         ValueError: If `source` is not a map of valid documents.
     """
+    if not is_map(source):
+        raise ValueError("expected a mapping of config documents by name, such as `orders`")
+    for name in source:
+        _check_name(name)
+    return {name: _encode_document(name, value) for name, value in source.items()}
+
+
+def _check_name(name: str) -> None:
+    """Refuse a name under which a document would silently apply to nothing."""
+    base, at, scope = name.partition("@")
+    if "." in name:
+        problem = "dots are not allowed; use nested mappings instead"
+    elif not base or (at and not scope):
+        problem = "expected NAME, or NAME@SERVICE for a scoped document"
+    elif ":" in base:
+        problem = "only the cluster has namespaces; use `microos config set --namespace` instead"
+    else:
+        return
+    raise ValueError(f"invalid document name {name[:80]!r}: {problem}")
+
+
+def _encode_document(name: str, value: Any) -> bytes:
     try:
-        plain = _plain_documents(source)
-        documents = {name: encode_in_order(value) for name, value in plain.items()}
+        # The source may contain other types, such as dates.
+        plain = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True)
+        data = encode_in_order(plain)
+    except UnicodeEncodeError:  # Its message quotes the character.
+        raise ValueError(f"document {name!r} has text that isn't valid Unicode") from None
     except (TypeError, OverflowError, RecursionError) as error:
-        raise ValueError(f"unsupported value: {error}") from error
+        raise ValueError(f"document {name!r} has an unsupported value: {error}") from error
 
-    for name, data in documents.items():
-        if len(data) > limits.DOCUMENT_MAX:
-            raise ValueError(
-                f"document {name!r} is {len(data)} bytes, which exceeds the limit of "
-                f"{limits.DOCUMENT_MAX} bytes"
-            )
-    return documents
-
-
-def _plain_documents(source: Any) -> dict[str, Any]:
-    """Reduce a map of documents to plain data, and check their names and their depth."""
-    # The source may contain other types, such as dates or numeric keys.
-    plain = msgspec.to_builtins(source, builtin_types=(bytes,), str_keys=True)
-    if not isinstance(plain, dict):
-        raise ValueError(f"expected a mapping of config documents, got {type(source).__name__}")
-    for name, value in plain.items():
-        if not name or "." in name:
-            raise ValueError(
-                f"invalid document name {name!r}: dots are not allowed; use nested mappings instead"
-            )
-        if not is_plain(value):
-            raise ValueError(f"document {name!r} is nested too deeply")
-    return plain
-
-
-def nest_by_path(values: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    """Build documents from (path, value) pairs. Later pairs override earlier ones."""
-    root: dict[str, Any] = {}
-    for path, value in values:
-        *fields, last = path.split(".")
-        parent = root
-        for field in fields:
-            if not isinstance(parent.get(field), dict):
-                parent[field] = {}
-            parent = parent[field]
-        parent[last] = value
-    return root
+    if len(data) > limits.DOCUMENT_MAX:
+        raise ValueError(
+            f"document {name!r} is {len(data)} bytes, which exceeds the limit of "
+            f"{limits.DOCUMENT_MAX} bytes"
+        )
+    if len(data) > limits.DOCUMENT_VALUES_MAX and count_values(data) > limits.DOCUMENT_VALUES_MAX:
+        raise ValueError(
+            f"document {name!r} exceeds the limit of {limits.DOCUMENT_VALUES_MAX} values; split it "
+            "into smaller documents"
+        )
+    if not is_plain(plain):
+        raise ValueError(f"document {name!r} is nested too deeply")
+    return data

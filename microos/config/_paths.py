@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from functools import lru_cache
+
 from microos._base import limits
 from microos._base.python.arguments import require_str
 from microos.errors import LimitError
@@ -52,3 +55,15 @@ def parse_path(path: str) -> list[str]:
             "long with no empty segments; use dot-separated names, such as orders.limits"
         )
     return parts
+
+
+@lru_cache(4096)
+def spellings(key: str) -> frozenset[str]:
+    """Return the names for a key in a variable, whose own name is read in lower case.
+
+    A shell allows only letters, digits and underscores there, so `max_size` stands for `max-size`
+    and `maxSize` too.
+    """
+    with_underscores = re.sub(r"[^\w@]", "_", key)
+    in_words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", with_underscores)
+    return frozenset((key, key.lower(), with_underscores.lower(), in_words.lower()))

@@ -11,23 +11,21 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-import msgspec
 import trio
 
 from microos._base import limits
 from microos._base.addresses.urls import redact_url
 from microos._base.telemetry.log_record import log_event
-from microos._base.values import UNTYPED, Codec
+from microos._base.values.shapes import ANY, Shape
 from microos._kernel.execution.watch import Watch, WatchRegistry
 from microos._kernel.kernel import Kernel
 from microos._kernel.observability.statistics import QueueStatistics
+from microos.config._assignments import Environment, Overrides
 from microos.config._documents import ClusterDocuments
 from microos.config._layers import (
     ConfigSource,
     LocalSource,
     SourceReader,
-    encode_documents,
-    nest_by_path,
 )
 from microos.config._messages import DocumentChanged
 from microos.config._paths import (
@@ -37,8 +35,8 @@ from microos.config._paths import (
     over_default,
     parse_path,
     reject_namespace_prefix,
+    spellings,
 )
-from microos.config._typed import parse_assignments
 from microos.errors import LimitError, MicroosError
 from microos.raft.composite import StateMachineRestored
 from microos.settings import ConfigSettings
@@ -70,7 +68,7 @@ class ConfigResolver:
         For example, `("", "@billing")` selects `orders` and then `orders@billing`.
         """
         self._selected = over_default(kernel.settings.config.namespace)
-        self.cluster = ClusterDocuments(kernel, node_name, self._on_event)
+        self.cluster = ClusterDocuments(kernel, node_name, self._on_event, self._in_below)
         self._state_machine = self.cluster.state_machine
 
         self._watches = WatchRegistry()
@@ -82,14 +80,13 @@ class ConfigResolver:
         """The layers that the cluster's documents override, in ascending order of precedence."""
         self._above: list[LocalSource] = []
         """The layers that override the cluster's documents, in the same order."""
-        self._overrides: dict[str, bytes] = {}
-        """The encoded override values, keyed by path."""
+        self._overrides = Overrides({}, self._clock.now())
 
         settings = kernel.settings.config
         if settings.files or settings.url:
             self._add_files_and_url(settings)
         if settings.values:
-            self._above.append(self.environment())
+            self._above.append(Environment(settings.values, self._exists, self._clock.now()))
         if settings.namespace != DEFAULT:
             kernel.tasks.on_start(self._warn_of_empty_namespace)
 
@@ -107,30 +104,19 @@ class ConfigResolver:
         return self._selected if namespace is None else (namespace,)
 
     def reject_unknown_prefix(self, path: str, namespaces: Namespaces) -> None:
-        """Reject `staging:orders`, unless the cluster or a local source has such a document."""
+        """Reject `staging:orders`, unless the cluster has such a document."""
         name = document_name(path)
         # The suffixes cover both `name` and `name@billing`. Version 0 means it never existed.
         for namespace in namespaces:
             if any(self._state_machine.version_of(namespace, name + s) for s in self._suffixes):
                 return
-        if not _documents_named([*self._below, *self._above], name):  # The local sources.
-            reject_namespace_prefix(path)
+        reject_namespace_prefix(path)
 
-    def environment(self, path: str = "", codec: Codec[Any] = UNTYPED) -> LocalSource:
-        """Return the environment layer, parsing the values at `path` as their declared type."""
-        assignments = self._kernel.settings.config.values or ()
-        values = parse_assignments(assignments, path.split("."), codec.shape)
-        source = LocalSource("environment")
-        source.replace(encode_documents(nest_by_path(values)), self._clock.now())
-        return source
-
-    def documents_of(
-        self, path: str, namespaces: Namespaces, environment: LocalSource | None = None
-    ) -> list[bytes]:
+    def documents_of(self, path: str, namespaces: Namespaces, shape: Shape = ANY) -> list[bytes]:
         """Return the encoded document from each layer that defines it, lowest layer first.
 
         Args:
-            environment: A replacement for the environment's layer, parsed for a declared type.
+            shape: The type that is declared at `path`, by which variables are parsed.
         """
         name = parse_path(path)[0]
         if self._access.guards_data:
@@ -139,11 +125,7 @@ class ConfigResolver:
             self.reject_unknown_prefix(path, namespaces)
         documents = self._in_cluster(namespaces, name)
         if (self._below or self._above) and DEFAULT in namespaces:
-            return [
-                *_documents_named(self._below, name),
-                *documents,
-                *self._in_above(name, environment),
-            ]
+            return self._with_local(documents, path, shape)
         return documents
 
     def documents_with(
@@ -151,7 +133,8 @@ class ConfigResolver:
         key: tuple[str, str],
         document: bytes,
         namespaces: Namespaces,
-        environment: LocalSource,
+        path: str,
+        shape: Shape,
     ) -> list[bytes] | None:
         """Like `documents_of`, but substitute `document` for the cluster's document at `key`.
 
@@ -170,18 +153,22 @@ class ConfigResolver:
                 documents.append(item.document)
         if DEFAULT not in namespaces:
             return documents
-        return _documents_named(self._below, base) + documents + self._in_above(base, environment)
+        return self._with_local(documents, path, shape)
 
     def names(self, namespaces: Namespaces) -> list[str]:
         """Return the sorted names of the documents in all layers."""
         names = {name for each in namespaces for name in self._state_machine.names(each)}
         if DEFAULT in namespaces:
             for source in (*self._below, *self._above):
-                names.update(source.documents)
+                # The variables for `Shop` say `shop`, which is no document of its own.
+                is_environment = source.layer == "environment"
+                taken = set[str]().union(*map(spellings, names)) if is_environment else set()
+                names.update(source.documents.keys() - taken)
         return sorted(names)
 
-    def layers(self, name: str, namespaces: Namespaces) -> list[tuple[ConfigSource, list[bytes]]]:
-        """Return the status of each layer with its documents for `name`, lowest layer first."""
+    def layers(self, path: str, namespaces: Namespaces) -> list[tuple[ConfigSource, list[bytes]]]:
+        """Return the status of each layer with its documents for `path`, lowest layer first."""
+        name = document_name(path)
         now = self._clock.now()
         problem = ""
         if self._kernel.log.is_stale:
@@ -199,15 +186,41 @@ class ConfigResolver:
             cluster.append((status, self._in_cluster((namespace,), name)))
         if DEFAULT not in namespaces:
             return cluster
-        below = [(source.describe(now), _documents_named([source], name)) for source in self._below]
-        above = [(source.describe(now), _documents_named([source], name)) for source in self._above]
+        lower: list[bytes] = []
+        below = [(each.describe(now), self._add(each, lower, path, ANY)) for each in self._below]
+        lower += self._in_cluster(namespaces, name)
+        above = [(each.describe(now), self._add(each, lower, path, ANY)) for each in self._above]
         return [*below, *cluster, *above]
 
-    def _in_above(self, name: str, environment: LocalSource | None) -> list[bytes]:
-        sources = self._above
-        if environment is not None:
-            sources = [environment if each.layer == "environment" else each for each in sources]
-        return _documents_named(sources, name)
+    def _with_local(self, in_cluster: list[bytes], path: str, shape: Shape) -> list[bytes]:
+        """Return the cluster's documents between those of the local layers."""
+        documents: list[bytes] = []
+        for source in self._below:
+            self._add(source, documents, path, shape)
+        documents += in_cluster
+        for source in self._above:
+            self._add(source, documents, path, shape)
+        return documents
+
+    def _add(self, source: LocalSource, lower: list[bytes], path: str, shape: Shape) -> list[bytes]:
+        """Append a source's document and its scoped ones that apply here, and return them too."""
+        start = len(lower)
+        name = document_name(path)
+        for suffix in self._suffixes:
+            document = source.document(name + suffix, lower, path, shape)
+            if document is not None:
+                lower.append(document)
+        return lower[start:]
+
+    def _in_below(self, name: str) -> list[bytes]:
+        """Return the document of exactly this name from each file and URL that has it."""
+        # Read each source's `documents` attribute only once, because another thread may replace it.
+        found = (source.documents.get(name) for source in self._below)
+        return [document for document in found if document is not None]
+
+    def _exists(self, name: str) -> bool:
+        in_cluster = any(self._state_machine.get(each, name) for each in self._selected)
+        return in_cluster or bool(self._in_below(name))
 
     def _in_cluster(self, namespaces: Namespaces, name: str) -> list[bytes]:
         """Return each namespace's document, followed by its scoped documents that apply here."""
@@ -224,30 +237,30 @@ class ConfigResolver:
     def override(self, path: str, data: bytes) -> None:
         """Override the value at `path` with the encoded value `data`."""
         self.reject_unknown_prefix(path, self._selected)
-        if path not in self._overrides and len(self._overrides) >= limits.CONFIG_OVERRIDES:
+        values = self._overrides.values
+        if path not in values and len(values) >= limits.CONFIG_OVERRIDES:
             raise LimitError(
                 f"config {path!r} cannot be overridden: the limit of {limits.CONFIG_OVERRIDES} "
                 "overrides has been reached; clear unused overrides first"
             )
-        others = {other: old for other, old in self._overrides.items() if other != path}
+        others = {other: old for other, old in values.items() if other != path}
         self._replace_overrides({**others, path: data})  # The last override wins.
 
     def clear_override(self, path: str) -> None:
         """Remove the override of exactly this path, if there is one."""
-        self._replace_overrides({p: data for p, data in self._overrides.items() if p != path})
+        values = self._overrides.values
+        self._replace_overrides({other: data for other, data in values.items() if other != path})
 
-    def _replace_overrides(self, overrides: dict[str, bytes]) -> None:
-        values = ((path, msgspec.msgpack.decode(data)) for path, data in overrides.items())
+    def _replace_overrides(self, values: dict[str, bytes]) -> None:
         try:
-            documents = encode_documents(nest_by_path(values))
+            new = Overrides(values, self._clock.now())
         except ValueError as error:
             raise LimitError(f"config cannot be overridden: {error}") from error
-        self._overrides = overrides
-        above = [source for source in self._above if source.layer != "override"]
-        source = next((s for s in self._above if s.layer == "override"), LocalSource("override"))
-        # The last layer wins.
-        self._above = [*above, source] if documents else above
-        self._notify(source.replace(documents, self._clock.now()))
+        old, self._overrides = self._overrides, new
+        above = [source for source in self._above if source is not old]
+        self._above = [*above, new] if values else above  # The last layer wins.
+        changed = old.documents.items() ^ new.documents.items()
+        self._notify(sorted({name for name, _ in changed}))
 
     # Files and URLs.
 
@@ -319,7 +332,7 @@ class ConfigResolver:
     def _notify(self, names: Iterable[str]) -> None:
         """Notify the watchers of the documents that changed in a local layer."""
         for name in names:
-            self._wake(DEFAULT, name)
+            self._notify_document(DEFAULT, name)
 
     def _on_event(self, event: object) -> None:
         match event:
@@ -330,7 +343,7 @@ class ConfigResolver:
                     self._watches.notify(key)
 
     def _notify_document(self, namespace: str, name: str) -> None:
-        """Notify the watchers of a document in the cluster's layer."""
+        """Notify the watchers of a document, and of the one that it changes if it is scoped."""
         self._wake(namespace, name)
         base, at, _ = name.partition("@")
         if at:
@@ -346,10 +359,3 @@ class ConfigResolver:
         waiting = self._watches.waiting
         bound = len(self._watches) * limits.WATCH_QUEUE
         return (QueueStatistics("config.watches", waiting, bound, "latest", 0),)
-
-
-def _documents_named(sources: Iterable[LocalSource], name: str) -> list[bytes]:
-    """Return the document called `name` from each source that defines it."""
-    # Read each source's `documents` attribute only once, because another thread may replace it.
-    found = (source.documents.get(name) for source in sources)
-    return [document for document in found if document is not None]

@@ -37,9 +37,11 @@ def is_encrypted(value: Any) -> bool:
     return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(FIELD), bytes)
 
 
-def encrypt_secret(data: bytes, keyring: Keyring, nonce: bytes, namespace: str, path: str) -> bytes:
-    """Encrypt an encoded value for storage at `path`, and return the encoded envelope."""
-    return encode({FIELD: keyring.encrypt_value(data, nonce, _context(namespace, path.split(".")))})
+def encrypt_secret(
+    data: bytes, keyring: Keyring, nonce: bytes, namespace: str, location: Sequence[str]
+) -> bytes:
+    """Encrypt an encoded value for storage at `location`, and return the encoded envelope."""
+    return encode({FIELD: keyring.encrypt_value(data, nonce, _context(namespace, location))})
 
 
 def _context(namespace: str, location: Sequence[str]) -> tuple[str, ...]:
@@ -124,20 +126,6 @@ def preserves_secrets(old: Any, new: Any) -> bool:
     if isinstance(old, dict) and isinstance(new, dict):
         return all(preserves_secrets(value, new.get(key)) for key, value in old.items())
     return True
-
-
-def resolve(document: Any, path: str, read_secret: SecretReader) -> Any:
-    """Return the value at `path`, with the given function applied to each secret in it."""
-    location = path.split(".")
-    value = document
-    for depth, field in enumerate(location[1:], 1):
-        if is_encrypted(value):
-            # The path leads into a secret, and can only continue if that is decrypted.
-            value = read_secret(value, location[:depth])
-            if value == MASK or is_encrypted(value):
-                return value
-        value = value.get(field) if isinstance(value, dict) else None
-    return map_secrets(value, location, read_secret)
 
 
 def map_secrets(value: Any, location: Sequence[str], read_secret: SecretReader) -> Any:

@@ -7,23 +7,21 @@ files and retargeted symbolic links.
 from __future__ import annotations
 
 import time
-import tomllib
 from http import HTTPStatus
 from http.client import HTTPResponse
 from pathlib import Path
-from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import urlsplit
 from urllib.request import HTTPRedirectHandler, build_opener
 
-import msgspec
 import trio
 
 from microos._base import limits
 from microos._base.addresses.url_request import request_for
-from microos._base.python.extras import missing_extra
+from microos._base.addresses.urls import redact_url
 from microos._base.security.paths import why_untrusted
-from microos.config._layers import SourceReader, encode_documents
+from microos.config._formats import parse
+from microos.config._layers import SourceReader
 
 TIMEOUT = 10.0
 """The timeout for reading a source, in seconds."""
@@ -54,7 +52,7 @@ class FileReader:
             self._seen = seen
             self._last_error = ""
             try:
-                self._documents = parse(self._path.suffix, data)
+                self._documents = parse(str(self._path), self._path.suffix, data)
             except ValueError as error:
                 self._last_error = str(error)
         if self._last_error:  # Don't parse an invalid file again until it changes.
@@ -80,7 +78,7 @@ class UrlReader:
         try:
             with build_opener(_LimitedRedirectHandler).open(request, timeout=TIMEOUT) as response:
                 data = _read_body(response, deadline)
-                self._documents = parse(self._format_of(response), data)
+                self._documents = parse(redact_url(self._url), self._format_of(response), data)
                 # Only remember a version that could be parsed, so that a bad one keeps failing.
                 self._validators = _validators_of(response)
         except HTTPError as error:
@@ -115,44 +113,6 @@ def _validators_of(response: HTTPResponse) -> dict[str, str]:
         "If-Modified-Since": response.headers["Last-Modified"],
     }
     return {header: value for header, value in validators.items() if value}
-
-
-def parse(suffix: str, data: bytes) -> Documents:
-    """Parse a file or response body into documents.
-
-    Args:
-        suffix: `.toml`, `.yaml` or `.yml`. Anything else is parsed as JSON.
-
-    Raises:
-        ValueError: If the data is empty, too large or malformed.
-    """
-    if len(data) > limits.CONFIG_SOURCE_MAX:
-        raise ValueError(f"the source exceeds the limit of {limits.CONFIG_SOURCE_MAX} bytes")
-    # An empty file is valid TOML, but usually indicates a full disk or a partial write.
-    if not data:
-        raise ValueError("the source is empty; if this is intentional, add a comment to the file")
-    try:
-        return encode_documents(_decode(suffix, data))
-    except RecursionError as error:
-        raise ValueError("the data is nested too deeply") from error
-
-
-def _decode(suffix: str, data: bytes) -> Any:
-    if suffix == ".toml":
-        return tomllib.loads(data.decode())
-    if suffix in (".yaml", ".yml"):
-        try:
-            import yaml
-        except ImportError:
-            raise ValueError(missing_extra("YAML", "yaml")) from None
-        try:
-            return yaml.safe_load(data)
-        except yaml.YAMLError as error:
-            raise ValueError(" ".join(str(error).split())) from error
-    try:
-        return msgspec.json.decode(data)
-    except msgspec.DecodeError as error:
-        raise ValueError(str(error)) from error
 
 
 async def read(reader: SourceReader, limiter: trio.CapacityLimiter) -> Documents:

@@ -336,10 +336,10 @@ def _check_values(name: str, document: bytes, current: StoredDocument | None) ->
     """Reject too many values. A document that already has more may change, but not gain any."""
     if len(document) <= limits.DOCUMENT_VALUES_MAX:
         return  # Each value takes at least one byte.
-    count = _count_values(document)
+    count = count_values(document)
     if count <= limits.DOCUMENT_VALUES_MAX:
         return
-    if current is None or count > _count_values(current.document):
+    if current is None or count > count_values(current.document):
         raise LimitError(
             f"config document {name!r} would have more than {limits.DOCUMENT_VALUES_MAX} values, "
             "counting maps and lists; split it into smaller documents",
@@ -347,7 +347,7 @@ def _check_values(name: str, document: bytes, current: StoredDocument | None) ->
         )
 
 
-def _count_values(document: bytes) -> int:
+def count_values(document: bytes) -> int:
     try:
         values = [_decode_value(document)]
     except (RemoteProtocolError, TypeError):

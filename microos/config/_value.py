@@ -153,13 +153,12 @@ class ConfigValue(Handle, Generic[T]):
         self, values: DeclaredValues, path: str, of: type[T], namespaces: Namespaces
     ) -> None:
         self._kernel = values._kernel
-        self._resolver = resolver = values._resolver
-        self._cluster = resolver.cluster
+        self._resolver = values._resolver
+        self._cluster = self._resolver.cluster
         self._updates = values._updates
         self._path = path
         self._of = of
         self._codec: Codec[T] = storage_codec_of(of, f"config {path!r}")
-        self._environment = resolver.environment(path, self._codec)
         self._namespaces = namespaces
         self._namespace = namespaces[-1]
         """The namespace that takes the writes."""
@@ -184,7 +183,7 @@ class ConfigValue(Handle, Generic[T]):
         return self._valid_value(self._plain())
 
     def _plain(self) -> Any:
-        documents = self._resolver.documents_of(self._path, self._namespaces, self._environment)
+        documents = self._resolver.documents_of(self._path, self._namespaces, self._codec.shape)
         return self._cluster.plain_at(self._path, self._namespaces, documents, "decrypted")
 
     def _valid_value(self, plain: Any) -> T:
@@ -403,7 +402,9 @@ class DeclaredValues:
     async def check(self, namespace: str, name: str, data: bytes, timeout: float) -> _Verdict:
         """Ask every node to validate an encoded document. See `Config.check`."""
         reject_namespace_prefix(name)
-        self._resolver.cluster.require_secrets_intact(name, data, namespace, is_secret=False)
+        self._resolver.cluster.require_secrets_intact(
+            name.split("."), data, namespace, is_secret=False
+        )
         return await self.validate(namespace, name, data, timeout)
 
     async def validate(self, namespace: str, name: str, data: bytes, timeout: float) -> _Verdict:
@@ -427,7 +428,11 @@ class DeclaredValues:
             if document_name(declared._path) != base_name:
                 continue
             documents = self._resolver.documents_with(
-                (namespace, name), document, declared._namespaces, declared._environment
+                (namespace, name),
+                document,
+                declared._namespaces,
+                declared._path,
+                declared._codec.shape,
             )
             if documents is None:
                 continue  # The document is scoped to other nodes, or in another namespace.

@@ -358,11 +358,11 @@ async def set_value(
 def _describe_dry_run(node: Node, path: str, namespace: str) -> ConfigWritten:
     """Return the result of a dry run, which has the version that the write would replace."""
     try:
-        current = node.config.read(path, namespace=namespace, secrets="masked")
+        version = features_of(node).config_edits.version(path, namespace)
     except MicroosError:  # The account may have write-only access to this value.
         return ConfigWritten(path, _UNKNOWN_VERSION, dry_run=True)
     layer = _overriding_layer(node, path, namespace)
-    return ConfigWritten(path, current.version, overridden_by=layer, dry_run=True)
+    return ConfigWritten(path, version, overridden_by=layer, dry_run=True)
 
 
 def _overriding_layer(node: Node, path: str, namespace: str) -> str:

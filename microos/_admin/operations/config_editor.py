@@ -12,6 +12,7 @@ from microos._admin.operations.config import Namespace, Path, admin_if_built_in
 from microos._admin.output import project
 from microos._admin.parameters import Json, Version
 from microos._admin.registry import http_operation
+from microos._node.internals import features_of
 from microos.config._paths import DEFAULT, reject_namespace_prefix
 from microos.errors import RejectedError
 
@@ -67,9 +68,7 @@ async def list_documents(node: Node, *, namespace: Namespace = DEFAULT) -> list[
     }
     summaries = []
     for name in node.config.paths(namespace=namespace):
-        summary = DocumentSummary(
-            name, node.config.read(name, namespace=namespace, secrets="masked").version
-        )
+        summary = DocumentSummary(name, features_of(node).config_edits.version(name, namespace))
         if change := last_changes.get(name):
             summary.time = milliseconds(change.time)
             summary.author = f"{change.actor}@{change.node}".lstrip("@")
@@ -94,13 +93,14 @@ async def read_document(
     if name not in node.config.paths(namespace=namespace):
         reject_namespace_prefix(path)
         return None
-    effective = node.config.read(name, namespace=namespace, secrets="masked")
+    edits = features_of(node).config_edits
+    effective = edits.effective(name, namespace)
     versions = node.config.history(name, namespace=namespace)
     history = [project(DocumentRevision, each, time=milliseconds(each.time)) for each in versions]
     value = history[0].value if history else None
-    is_same = effective.value == value or repr(effective.value) == repr(value)  # NaN != NaN.
-    merged = UNSET if is_same else effective.value
-    return DocumentHistory(name, effective.version, value, history, merged)
+    is_same = effective == value or repr(effective) == repr(value)  # NaN != NaN.
+    merged = UNSET if is_same else effective
+    return DocumentHistory(name, edits.version(name, namespace), value, history, merged)
 
 
 @http_operation(

@@ -107,6 +107,9 @@ class FakeConfig:
     ) -> ConfigItem:
         return self.states.get(path, ConfigItem(None, 0, 0))
 
+    def version(self, path: str, namespace: str) -> int:
+        return self.read(path).version
+
     async def read_latest(
         self, path: str, *, namespace: str, secrets: SecretsMode, timeout: float
     ) -> ConfigItem:

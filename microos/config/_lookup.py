@@ -1,0 +1,102 @@
+"""Finds the value that a path names, in documents whose keys may contain dots themselves.
+
+    shop.hosts.api.example.com     {"hosts": {"api.example.com": 5}}
+
+A path has no quoting. We split it so that as much of it as possible runs along keys that exist, and
+each remaining segment is a key of its own. If two splits go equally far, the one in the higher
+layer wins, and within a layer the one with the shorter first key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from microos._base.values.tags import UNSET
+from microos.config._layers import is_map
+from microos.config._secrets import MASK, SecretReader, is_encrypted, map_secrets
+from microos.config._unsettled import BLANK, unsettled_of
+
+
+class Trail(NamedTuple):
+    """The part of a path that runs along existing keys."""
+
+    length: int = 0
+    """The number of segments that it covers."""
+    steps: tuple[tuple[str, str], ...] = ()
+    """Each piece of the path, with the key that it matches."""
+
+
+def _equal_keys(fields: dict[str, Any], name: str) -> Sequence[str]:
+    return (name,) if name in fields and name != UNSET else ()
+
+
+def follow(
+    value: Any,
+    segments: Sequence[str],
+    matching_keys: Callable[[dict[str, Any], str], Sequence[str]] = _equal_keys,
+) -> Trail:
+    """Return the longest trail into `value`. No map is visited twice."""
+    best = Trail()
+    if not value or not is_map(value):
+        return best
+    name = ""
+    for length, segment in enumerate(segments, 1):
+        name = f"{name}.{segment}" if name else segment
+        for key in matching_keys(value, name):
+            rest = follow(value[key], segments[length:], matching_keys)
+            if length + rest.length > best.length:
+                best = Trail(length + rest.length, ((name, key), *rest.steps))
+        if best.length == len(segments):
+            break
+    return best
+
+
+def find_keys(path: str, layers: Sequence[Any]) -> list[str]:
+    """Split a path into the document's name and the keys below it.
+
+    Args:
+        layers: The plain document from each layer, lowest first.
+    """
+    segments = path.split(".")
+    if len(segments) < 3 or not layers:
+        return segments
+    # This paragraph is only a shortcut for the usual read, of a value that has no dotted key.
+    value = layers[-1]
+    for segment in segments[1:]:
+        value = value.get(segment) if isinstance(value, dict) else None
+    if value is not None:
+        return segments
+
+    trails = (follow(layer, segments[1:]) for layer in reversed(layers))
+    trail = max(trails, key=lambda each: each.length)
+    return [segments[0], *(key for _, key in trail.steps), *segments[1 + trail.length :]]
+
+
+def resolve(document: Any, keys: Sequence[str], read_secret: SecretReader) -> Any:
+    """Return the value under the result of `find_keys`, with a function applied to each secret."""
+    location = list(keys)
+    value = document
+    depth = 1
+    while depth < len(location):
+        if is_encrypted(value):
+            # The path leads into a secret, and can only continue if that is decrypted.
+            value = read_secret(value, location[:depth])
+            if value == MASK or is_encrypted(value):
+                return value
+            location[depth:] = find_keys(".".join(["", *location[depth:]]), [value])[1:]
+        if (unsettled := unsettled_of(value)) and unsettled.refusal:
+            return value  # The refusal also covers the paths below it.
+        value = value.get(location[depth]) if isinstance(value, dict) else None
+        depth += 1
+    return None if value == BLANK else map_secrets(value, location, read_secret)
+
+
+def has_value(document: Any, keys: Sequence[str]) -> bool:
+    """Return whether there is a value under the result of `find_keys`, even if it is null."""
+    value = document
+    for key in keys[1:]:
+        if not isinstance(value, dict) or key not in value:
+            return False
+        value = value[key]
+    return True
