@@ -148,8 +148,8 @@ class UnavailableError(MicroosError):
     """The operation had no effect, so it is safe to retry.
 
     `reason` is `deadline`, `taken`, `draining`, `connection_lost`, `unknown_token`, `retries`,
-    `bind`, `storage`, `events_unavailable`, `not_idempotent`, `provider`, `restoring` or
-    `misplaced`, unless a subclass defines its own codes.
+    `bind`, `storage`, `events_unavailable`, `not_idempotent`, `provider`, `restoring`,
+    `config_source` or `misplaced`, unless a subclass defines its own codes.
 
     Example:
         >>> list_offers = microos.remote("offers.list", returns=list[str])

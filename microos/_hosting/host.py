@@ -113,6 +113,12 @@ class NodePlan:
     credential_dir: Path | None = None
     """The data directory through which this process shares the user credential."""
 
+    # The last good values of the config sources.
+    inherited_config: Path | None = None
+    """See `Runtime.inherited_config`."""
+    kept_config: Path | None = None
+    """See `Runtime.kept_config`."""
+
     # The directory.
     disk: SystemDisk | None = None
     """The directory, if this process holds it. Otherwise, the node keeps its files in memory."""
@@ -144,6 +150,8 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
         is_shared=plan.registry is not None and plan.disk is not None,
         workers=plan.registry,
         is_worker=_is_worker_with_fixed_ports(plan.settings),
+        inherited_config=plan.inherited_config,
+        kept_config=plan.kept_config,
     )
     settings = await _choose_address(plan, runtime)
     if plan.disk is not None and settings.data_dir is not None:
@@ -166,6 +174,8 @@ async def run_on_this_machine(plan: NodePlan, make_adapter: AdapterFactory) -> A
             role=plan.role,
             exporters=exporters,
             defers_lifespans=True,
+            # A typo mustn't cost a machine its member. The workers refuse to start by themselves.
+            requires_config=plan.process != "agent" and not plan.is_probe,
         ) as node:
             features = features_of(node)
             kernel = features.kernel

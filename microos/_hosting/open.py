@@ -112,7 +112,8 @@ def open(
     Raises:
         NoMemberError: If the node is a client without seeds and no member responds. A client with
             seeds starts anyway and keeps trying.
-        SettingsError: If any settings are invalid. No socket has been opened.
+        SettingsError: If any settings are invalid, or a config file or the response of `config.url`
+            can't be parsed. The node hasn't joined the cluster.
         UnavailableError: If every port in `bind` is in use. A worker of an application server first
             waits up to 20 seconds for a port, because the worker that it replaces may still run.
         ShutdownError: On exit, if the node stopped before it had handed over its data. This error
@@ -141,6 +142,7 @@ def opener(
     is_dedicated_worker: bool | None = None,
     member_dir: Path | None = None,
     agent_dir: Path | None = None,
+    inherited_config: Path | None = None,
 ) -> OpenNode:
     """Validate the arguments of `open`, and return a function that opens the node.
 
@@ -151,6 +153,7 @@ def opener(
             or runs tests, neither of which can wait for a task without limit.
         member_dir: The data directory of the application, if this is one of its task processes.
         agent_dir: See `NodePlan.agent_dir`.
+        inherited_config: See `NodePlan.inherited_config`.
     """
     _require_services(services)
 
@@ -189,6 +192,7 @@ def opener(
         must_connect=destination.nodes is not None,
         credential_dir=member_dir or chosen.data_dir,
         agent_dir=agent_dir,
+        inherited_config=inherited_config,
     )
     if not destination.needs_lookup:  # Then invalid settings can be reported right away.
         plan = _with_seeds(plan, destination.nodes or chosen.seeds, was_networked=was_networked)
@@ -241,6 +245,9 @@ async def _open(  # det: closed by its own `async with`
         if settings.data_dir is not None:
             claim_directory(settings.data_dir)
 
+        if (settings.config.files or settings.config.url) and plan.process != "task":
+            plan = await _keep_config(stack, plan, server)
+
         if may_share and not settings.client:
             from microos._hosting.shared_directory import enter_shared_directory
 
@@ -261,6 +268,17 @@ async def _open(  # det: closed by its own `async with`
 
                 RunnerUser(features_of(node), plan, server).start()
             yield node
+
+
+async def _keep_config(stack: AsyncExitStack, plan: NodePlan, server: AppServer | None) -> NodePlan:
+    """Keep the config sources' last good values, if another process may come to need them."""
+    supervisor = server if server is not None and server.replaces_workers else None
+    if supervisor is None and not has_process_tasks(plan.services, plan.settings.task):
+        return plan
+    from microos._hosting.workers.kept_config import keeping_config
+
+    directory = await stack.enter_async_context(keeping_config(supervisor, plan.observe))
+    return dataclasses.replace(plan, inherited_config=directory, kept_config=directory)
 
 
 def _with_seeds(plan: NodePlan, seeds: Sequence[str], *, was_networked: bool) -> NodePlan:

@@ -105,7 +105,9 @@ async def enter_shared_directory(
         await kill_if_hung(others.member, registry, plan.observe)
 
     role = plan.services[0].name if plan.services else plan.role
-    agent = agent_of(registry, settings, role, None if server is None else server.pid)
+    agent = agent_of(
+        registry, settings, role, None if server is None else server.pid, plan.kept_config
+    )
     member = await _wait_for_member(registry, agent)
     if member is not None:
         await _warn_if_outdated(plan, registry, member)

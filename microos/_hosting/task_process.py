@@ -329,6 +329,7 @@ class ChildNodes:
             client=True,
             member_dir=setup.credential_dir,
             agent_dir=setup.agent_dir,
+            inherited_config=setup.inherited_config,
         )
 
     def empty_services(self) -> list[Service]:

@@ -443,7 +443,7 @@ class Node(NodeHandle):
         return self._kernel.members.all()
 
     async def wait_ready(self, timeout: float = math.inf) -> None:
-        """Wait until this node has joined the cluster, caught up, and received its data.
+        """Wait until this node has joined the cluster, caught up, and received its config and data.
 
         A node's data consists of its KV replicas and durable events, so a rolling deployment loses
         nothing as long as it waits for each node to become ready. Only the initial data transfer is
@@ -466,7 +466,13 @@ class Node(NodeHandle):
         require_seconds("timeout", timeout)
         clock = self._kernel.runtime.clock
         deadline = clock.now() + timeout
-        await self._kernel.readiness.wait_ready(timeout)
+        readiness = self._kernel.readiness
+        await readiness.wait_ready(timeout)
+        if not readiness.has_config.is_set():
+            with clock.timeout_at(deadline):
+                await readiness.has_config.wait()
+            if missing := readiness.missing_config():
+                raise NoQuorumError(f"not ready after {timeout:g} s: {missing}")
 
         # The node has joined. Next come its features, where None means "nothing to wait for".
         features = self._features
@@ -493,7 +499,7 @@ class Node(NodeHandle):
                 await worker.has_registered.wait()
             if consumer_groups is not None:
                 await consumer_groups.wait_joined()
-            await self._kernel.readiness.has_data.wait()
+            await readiness.has_data.wait()
             await features.auth_driver.own_token.has_tried.wait()
             if features.host.has_message_subscribers:
                 await features.messages.wait_handlers_known()

@@ -119,7 +119,8 @@ class Config(Handle):
     `namespace` argument addresses exactly that namespace, whatever the setting.
 
     Methods that take a path raise `LimitError` if the path is malformed or too long, and
-    `UnauthorizedError` if the access policy denies the operation.
+    `UnauthorizedError` if the access policy denies the operation. Until the node has the cluster's
+    config and the values of `config.url`, reads raise `UnavailableError`, and watches wait.
 
     Example:
         >>> await node.config.set("features.new_checkout", True)
@@ -207,7 +208,7 @@ class Config(Handle):
             NoQuorumError: If a quorum of voters didn't respond in time.
         """
         require_seconds("timeout", timeout)
-        await self._kernel.log.barrier(timeout=timeout)
+        await self._cluster.catch_up(timeout)
         return self.read(path, namespace=namespace, secrets=secrets)
 
     def paths(self, *, namespace: str | None = None) -> tuple[str, ...]:
@@ -228,6 +229,7 @@ class Config(Handle):
 
         The namespace of the built-in documents, `microos`, is omitted.
         """
+        self._cluster.require_loaded()
         documents = self._state_machine.documents()
         found = {item.namespace for item in documents if self._cluster.may_read(*item.key)}
         return (DEFAULT, *sorted(found - {DEFAULT, BUILT_IN}))
@@ -405,6 +407,7 @@ class Config(Handle):
         namespace = self._target(namespace)
         self._cluster.require_read(namespace, name)
         self._resolver.reject_unknown_prefix(path, (namespace,))
+        self._cluster.require_loaded()
         versions = []
         for item in reversed(self._state_machine.history(namespace, name)):
             documents = [item.document] if item.document else []
@@ -452,7 +455,7 @@ class Config(Handle):
             require_seconds("timeout", timeout)
         started = self._clock.now()
         # This node may not have applied the requested version yet.
-        await self._kernel.log.barrier(timeout=TIMEOUT if timeout is None else timeout)
+        await self._cluster.catch_up(TIMEOUT if timeout is None else timeout)
         keys, data = self._cluster.earlier_value(path, version, namespace)
         reason = reason or f"rollback to version {version}"
         if timeout is not None:
@@ -501,6 +504,7 @@ class Config(Handle):
             is_in_period = since <= record.time <= until
             return is_in_period and self._cluster.may_read(record.namespace, record.target)
 
+        self._cluster.require_loaded()
         trail = self._state_machine.audit
         if reverse:
             records = iter(trail)  # Oldest first, as they are stored.

@@ -22,6 +22,7 @@ from microos._base.types import Version
 from microos._base.values import UNTYPED, InvalidValueError
 from microos._base.values.shapes import ANY
 from microos._base.values.tags import MARKER
+from microos._kernel.formation.readiness import AWAITING_STATE
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.config._access import document_resource, require_write
@@ -57,7 +58,7 @@ from microos.config._secrets import (
 from microos.config._state_machine import ConfigStateMachine
 from microos.config._typed import settle
 from microos.config._unsettled import as_written, may_contain_unsettled
-from microos.errors import ConflictError, RejectedError
+from microos.errors import ConflictError, NoQuorumError, RejectedError
 
 TIMEOUT = 5.0
 """The default number of seconds to wait for a change to be committed."""
@@ -86,9 +87,31 @@ class ClusterDocuments:
         self._clock = kernel.runtime.clock
         self._hlc = HybridClock()
         self.state_machine = ConfigStateMachine()
+        self.is_loaded = False
+        """Whether the replica is more than an empty placeholder. Threads: any.
+
+        A member can commit and confirm before `has_state`, and must then read its own writes.
+        """
+        kernel.readiness.on_state(self._mark_loaded)
         kernel.state_machines.register(self.state_machine, on_event)
         kernel.reencryption.register(self._reencrypt)
         kernel.shutdown.add_handover("config", self._unclaimed)
+
+    def _mark_loaded(self) -> None:
+        self.is_loaded = True
+
+    def require_loaded(self) -> None:
+        """Raise `NoQuorumError` if the replica would pass off every value as unset."""
+        if not self.is_loaded:
+            raise NoQuorumError(
+                f"the config can't be read yet, because node {self._node_name!r} is "
+                f"{AWAITING_STATE}; retry, or call `node.wait_ready()` first"
+            )
+
+    async def catch_up(self, timeout: float) -> None:
+        """Wait until the replica has every change that has been acknowledged."""
+        await self._kernel.log.barrier(timeout=timeout)
+        self._mark_loaded()
 
     def require_read(self, namespace: str, name: str) -> None:
         """Raise `UnauthorizedError` unless the caller may read a document."""
@@ -232,6 +255,7 @@ class ClusterDocuments:
                     written = await commit(command, await turn.wait(size))
         finally:
             del data, command  # A rejection's traceback leads here.
+        self._mark_loaded()
         return written.version
 
     def build_command(

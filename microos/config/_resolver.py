@@ -1,20 +1,16 @@
 """Resolves a config path on one node, across the cluster's documents and the local sources.
 
-The resolver owns the layers (`_layers.py` defines their precedence), polls files and URLs, stores
-the overrides, and notifies a document's watchers whenever the document changes in any layer.
+The resolver owns the layers (`_layers.py` defines their precedence), stores the overrides, and
+notifies a document's watchers whenever the document changes in any layer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import Any, TypeVar
-
-import trio
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from microos._base import limits
-from microos._base.addresses.urls import redact_url
 from microos._base.telemetry.log_record import log_event
 from microos._base.values.shapes import ANY, Shape
 from microos._kernel.execution.watch import Watch, WatchRegistry
@@ -25,10 +21,10 @@ from microos.config._documents import ClusterDocuments
 from microos.config._layers import (
     ConfigSource,
     LocalSource,
-    SourceReader,
 )
 from microos.config._messages import DocumentChanged
 from microos.config._paths import (
+    BUILT_IN,
     DEFAULT,
     Namespaces,
     document_name,
@@ -37,14 +33,13 @@ from microos.config._paths import (
     reject_namespace_prefix,
     spellings,
 )
-from microos.errors import LimitError, MicroosError
+from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.raft.composite import StateMachineRestored
-from microos.settings import ConfigSettings
+
+if TYPE_CHECKING:
+    from microos.config._loading import ConfigSources
 
 T = TypeVar("T")
-
-FILE_INTERVAL = 0.5
-"""Seconds between polls of a config file."""
 
 
 class ConfigResolver:
@@ -82,9 +77,17 @@ class ConfigResolver:
         """The layers that override the cluster's documents, in the same order."""
         self._overrides = Overrides({}, self._clock.now())
 
+        self._is_complete = False
+        """Whether a read has found that every layer has its values, which they never lose."""
+
         settings = kernel.settings.config
+        self._sources: ConfigSources | None = None
         if settings.files or settings.url:
-            self._add_files_and_url(settings)
+            # This module loads an HTTP client, which takes more than 1 MB.
+            from microos.config import _loading
+
+            self._sources = _loading.ConfigSources(kernel, self._notify)
+            self._below = self._sources.layers
         if settings.values:
             self._above.append(Environment(settings.values, self._exists, self._clock.now()))
         if settings.namespace != DEFAULT:
@@ -121,6 +124,8 @@ class ConfigResolver:
         name = parse_path(path)[0]
         if self._access.guards_data:
             self.cluster.require_read_all(namespaces, name)
+        if not self._is_complete:
+            self._require_complete(namespaces)
         if ":" in name:
             self.reject_unknown_prefix(path, namespaces)
         documents = self._in_cluster(namespaces, name)
@@ -157,6 +162,7 @@ class ConfigResolver:
 
     def names(self, namespaces: Namespaces) -> list[str]:
         """Return the sorted names of the documents in all layers."""
+        self._require_complete(namespaces)
         names = {name for each in namespaces for name in self._state_machine.names(each)}
         if DEFAULT in namespaces:
             for source in (*self._below, *self._above):
@@ -264,58 +270,29 @@ class ConfigResolver:
 
     # Files and URLs.
 
-    def _add_files_and_url(self, settings: ConfigSettings) -> None:
-        """Add a layer below the cluster's for each file and for the URL, and have them polled."""
-        # This module loads an HTTP client, which takes more than 1 MB.
-        from microos.config._sources import FileReader, UrlReader, describe_error
+    async def load_sources(self, *, is_required: bool) -> None:
+        """Read the files and the URL, before the node starts. See `ConfigSources.load`."""
+        if self._sources is not None:
+            await self._sources.load(is_required=is_required)
 
-        for name in settings.files:
-            source = LocalSource("file", name)
-            reader = FileReader(name)
-            self._below.append(source)
-            # Read synchronously, so that the values are available as soon as the node is open.
-            try:
-                source.replace(reader.read(), self._clock.now())
-            except Exception as error:  # One failing source must not block the others.
-                self._source_failed(source, describe_error(error))
-            self._kernel.tasks.on_start(partial(self._poll, source, reader, FILE_INTERVAL))
-        if settings.url:
-            source = LocalSource("url", redact_url(settings.url))
-            self._below.append(source)
-            url = UrlReader(settings.url)
-            self._kernel.tasks.on_start(partial(self._poll, source, url, settings.url_interval))
+    def source_problems(self) -> list[tuple[str, str]]:
+        """See `ConfigSources.problems`."""
+        return [] if self._sources is None else self._sources.problems()
 
-    async def _poll(self, source: LocalSource, reader: SourceReader, interval: float) -> None:
-        """Poll a source until cancelled."""
-        from microos.config._sources import describe_error, read  # See `_add_files_and_url`.
-
-        limiter = trio.CapacityLimiter(1)
-        while True:
-            try:
-                documents = await read(reader, limiter)
-            except Exception as error:  # On any failure, keep using the last valid documents.
-                self._source_failed(source, describe_error(error))
-            else:
-                if source.error:
-                    log_event(
-                        self._kernel.runtime.observe,
-                        "info",
-                        "config.source_recovered",
-                        source=source.name,
-                    )
-                self._notify(source.replace(documents, self._clock.now()))
-            await self._clock.sleep(interval)
-
-    def _source_failed(self, source: LocalSource, reason: str) -> None:
-        if source.error != reason:
-            log_event(
-                self._kernel.runtime.observe,
-                "warning",
-                "config.source_failed",
-                source=source.name,
-                reason=reason,
+    def _require_complete(self, namespaces: Namespaces) -> None:
+        """Raise `UnavailableError` if a layer is still missing, whose values would seem unset."""
+        if BUILT_IN in namespaces:
+            return  # Their readers follow them from the start, and do nothing while they are empty.
+        self.cluster.require_loaded()
+        missing = "" if self._sources is None else self._sources.missing
+        if not missing:
+            self._is_complete = True
+        elif DEFAULT in namespaces:
+            raise UnavailableError(
+                f"the config can't be read yet, because this node is {missing}; retry, or call "
+                "`node.wait_ready()` first",
+                reason="config_source",
             )
-        source.error = reason
 
     # Watches.
 
@@ -327,7 +304,9 @@ class ConfigResolver:
         convert: Callable[[Any], T] | None = None,
     ) -> Watch[T]:
         """Return a watch that calls `current` after each change to the document at `path`."""
-        return self._watches.watch(f"{namespaces}/{parse_path(path)[0]}", current, convert)
+        key = f"{namespaces}/{parse_path(path)[0]}"
+        available = None if BUILT_IN in namespaces else self._kernel.readiness.has_config
+        return self._watches.watch(key, current, convert, available)
 
     def _notify(self, names: Iterable[str]) -> None:
         """Notify the watchers of the documents that changed in a local layer."""

@@ -1,6 +1,6 @@
 """Reads config documents from files and URLs, in worker threads.
 
-A file is reloaded when its inode, size or modification time changes. This also detects replaced
+A file is reloaded when its inode, size or timestamps change. This also detects replaced
 files and retargeted symbolic links.
 """
 
@@ -42,7 +42,13 @@ class FileReader:
 
     def read(self) -> Documents:
         status = self._path.stat()
-        seen = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns)
+        seen = (
+            status.st_dev,
+            status.st_ino,
+            status.st_size,
+            status.st_mtime_ns,
+            status.st_ctime_ns,
+        )
         if seen != self._seen:
             if problem := why_untrusted(self._path):
                 raise PermissionError(problem)
@@ -83,7 +89,7 @@ class UrlReader:
                 self._validators = _validators_of(response)
         except HTTPError as error:
             error.close()
-            if error.code != HTTPStatus.NOT_MODIFIED:
+            if error.code != HTTPStatus.NOT_MODIFIED or not self._validators:
                 raise
         return self._documents
 
@@ -103,6 +109,10 @@ def _read_body(response: HTTPResponse, deadline: float) -> bytes:
         # The socket's timeout applies to each read, so a trickle would never trigger it.
         if time.monotonic() > deadline:
             raise TimeoutError(f"the request timed out after {TIMEOUT:g} s")
+    else:
+        # `read1` doesn't mind, and the beginning of a TOML or YAML document is often valid.
+        if response.length:
+            raise ConnectionError("the connection closed before the response was complete")
     return data
 
 
@@ -115,18 +125,18 @@ def _validators_of(response: HTTPResponse) -> dict[str, str]:
     return {header: value for header, value in validators.items() if value}
 
 
-async def read(reader: SourceReader, limiter: trio.CapacityLimiter) -> Documents:
+async def read(reader: SourceReader, limiter: trio.CapacityLimiter, timeout: float) -> Documents:
     """Read a source without blocking the event loop.
 
-    Exceptions from the reader are propagated. If the read takes longer than `TIMEOUT` seconds,
+    Exceptions from the reader are propagated. If the read takes longer than `timeout` seconds,
     `TimeoutError` is raised.
 
     Args:
         limiter: A capacity limiter of size 1, so that a hung source ties up at most one thread.
     """
-    with trio.move_on_after(TIMEOUT):
+    with trio.move_on_after(timeout):
         return await trio.to_thread.run_sync(reader.read, abandon_on_cancel=True, limiter=limiter)
-    raise TimeoutError(f"the source did not respond within {TIMEOUT:g} s")
+    raise TimeoutError(f"the source did not respond within {timeout:g} s")
 
 
 def describe_error(error: Exception) -> str:

@@ -93,7 +93,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         cluster = self._resolver.cluster
         path = self._path
         namespaces = self._namespaces
-        await self._kernel.log.barrier(timeout=self._time_left(deadline))
+        await cluster.catch_up(self._time_left(deadline))
         data = self._stored_in(namespaces)
         if may_contain_secrets(data):
             raise RejectedError(
@@ -179,6 +179,7 @@ class ConfigValue(Handle, Generic[T]):
         Raises:
             RejectedError: If the value is invalid and this process has never read a valid one, or
                 if no value is set and the type has no defaults.
+            UnavailableError: If the node has yet to get the cluster's config, or that of its URL.
         """
         return self._valid_value(self._plain())
 
@@ -238,6 +239,7 @@ class ConfigValue(Handle, Generic[T]):
         """The document's version in the local replica."""
         name = document_name(self._path)
         self._cluster.require_read(self._namespace, name)
+        self._cluster.require_loaded()
         return self._cluster.state_machine.version_of(self._namespace, name)
 
     @in_caller
@@ -424,6 +426,8 @@ class DeclaredValues:
         namespace, name, document = _decode_check(call.body)
         base_name, _, _ = name.partition("@")
         errors: list[ConfigErrorDetail] = []
+        if not self._kernel.readiness.has_config.is_set():
+            return encode(errors)  # What the missing layers provide would seem to be lacking.
         for declared in tuple(self._declared):  # A copy, because other threads may add handles.
             if document_name(declared._path) != base_name:
                 continue

@@ -426,9 +426,10 @@ class ServedDatabase:
     async def _resolve_url(self) -> tuple[str, list[str]]:
         """Return the URL with its placeholders filled in, and the config values that fill them."""
         paths = re.findall(PLACEHOLDER, self._url_template)
-        if any(self._config.get(path) is None for path in paths):
-            # This node's copy of the configuration may be stale.
-            await self._kernel.log.barrier(timeout=CLAIM_TIMEOUT)
+        for path in paths:
+            # This node's copy of the configuration may be missing or stale.
+            if not self._kernel.readiness.has_state.is_set() or self._config.get(path) is None:
+                await self._config.read_latest(path, timeout=CLAIM_TIMEOUT)
         values = [self._config.get(path) for path in paths]
         if None in values:
             path = paths[values.index(None)]

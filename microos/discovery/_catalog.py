@@ -159,20 +159,20 @@ class ServiceCatalog:
         self._kernel.members.announce(data, is_serving=is_serving)
 
     async def withhold_without_state(self) -> None:
-        """Withdraw this node's services if the replicated state is late, until it arrives.
+        """Withdraw this node's services if the replicated state or a config source is late.
 
         A joining node announces them before it has that state, so that its peers know them when
         `open` returns. `ServiceHost` makes their calls wait meanwhile, which must not last long.
         """
         readiness = self._kernel.readiness
         await readiness.state_due.wait()
-        if readiness.has_state.is_set():
+        if readiness.has_config.is_set():
             return
         own = self.own
         self.publish({name: record for name, record in own.items() if is_internal(name)})
         self.own = own  # `publish` has replaced it, but we must announce all of it later.
         self._is_withheld = True
-        readiness.on_state(self._stop_withholding)
+        readiness.on_config(self._stop_withholding)
 
     def _stop_withholding(self) -> None:
         self._is_withheld = False

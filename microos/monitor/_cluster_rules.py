@@ -12,7 +12,7 @@ from microos._base import limits
 from microos._base.telemetry.log_record import LogRecord
 from microos._base.types import is_loopback_host, region_of
 from microos.event._log.local import disk_reserve
-from microos.monitor._findings import UNKNOWN_TIME, Finding, Level, format_names
+from microos.monitor._findings import LISTED_NAMES_MAX, UNKNOWN_TIME, Finding, Level, format_names
 from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 from microos.monitor._task_rules import QUOTA_CRITICAL
 from microos.raft.sessions import CLUSTER_VERSION
@@ -474,6 +474,29 @@ def _check_config(snapshot: ClusterSnapshot) -> Iterator[Finding]:
         )
 
 
+def _check_config_sources(snapshot: ClusterSnapshot) -> Iterator[Finding]:
+    reports: dict[str, list[tuple[str, str]]] = {}
+    for node in snapshot.nodes:
+        for source, problem in node.symptoms.config_sources:
+            reports.setdefault(source, []).append((node.name, problem))
+    for source, found in sorted(reports.items()):
+        nodes = dict.fromkeys(name for name, _ in found)
+        problems = list(dict.fromkeys(problem for _, problem in found))
+        if len(problems) > LISTED_NAMES_MAX:
+            problems[LISTED_NAMES_MAX:] = ["and more"]
+        yield Finding(
+            "config_source",
+            "warning",
+            kind="cluster",
+            subject=source,
+            problem=f"the config source {source} on {format_names(nodes)}: {'; '.join(problems)}",
+            advice=(
+                "correct or restore it before the next restart, or remove it from `config.files` "
+                "or `config.url`; `microos config sources` shows its state"
+            ),
+        )
+
+
 def _check_logged_events(snapshot: ClusterSnapshot) -> Iterator[Finding]:
     for node in snapshot.nodes:
         for line in node.symptoms.logged:
@@ -764,6 +787,7 @@ RISK_RULES = (
     _check_versions,
     _check_open_files,
     _check_config,
+    _check_config_sources,
     _check_logged_events,
     _check_unknown,
 )

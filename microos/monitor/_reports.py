@@ -179,6 +179,7 @@ class HealthReports:
         kv: Kv,
         events: EventLog | None,
         config_values: DeclaredValues,
+        config_sources: Callable[[], Sequence[tuple[str, str]]],
         unrelayed_outboxes: Callable[[], Sequence[tuple[str, str, str]]],
         lost_tables: Callable[[], Sequence[tuple[str, str]]],
     ) -> None:
@@ -191,6 +192,7 @@ class HealthReports:
         self._kv = kv
         self._events = events
         self._config_values = config_values
+        self._config_sources = config_sources
         self._unrelayed_outboxes = unrelayed_outboxes
         self._lost_tables = lost_tables
         self._reachability = ReachabilityTester(kernel, routing)
@@ -293,6 +295,9 @@ class HealthReports:
         elif phase == "draining":
             reason = "the node is stopping"
             summary = reason
+        elif missing_config := self._kernel.readiness.missing_config():
+            reason = missing_config
+            summary = "the node is waiting for a config source; `microos doctor` says which"
         elif missing_data := self._kernel.readiness.missing_data():
             reason = missing_data
             summary = "the node lacks some of its data; `microos status` says which"
@@ -417,6 +422,7 @@ class HealthReports:
             self._kv,
             self._events,
             self._config_values,
+            self._config_sources(),
             self._unrelayed_outboxes(),
             self._lost_tables(),
         )

@@ -100,6 +100,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """Each outbox table whose rows the node leaves alone, with the reason and the advice."""
     lost_tables: Annotated[tuple[tuple[str, str], ...], _Bounded] = ()
     """The database and the name of each served table that has been dropped or replaced."""
+    config_sources: Annotated[tuple[tuple[str, str], ...], _Bounded] = ()
+    """The path or the URL of a config source, and what is wrong with it, for each problem."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -111,6 +113,7 @@ def collect_symptoms(
     kv: Kv,
     events: EventLog | None,
     config_values: DeclaredValues,
+    config_sources: Sequence[tuple[str, str]],
     unrelayed_outboxes: Sequence[tuple[str, str, str]],
     lost_tables: Sequence[tuple[str, str]],
 ) -> Symptoms:
@@ -143,6 +146,7 @@ def collect_symptoms(
         unavailable_chunks=0 if events is None else len(events.unavailable()),
         chunk_read_error="" if events is None else events.read_error,
         invalid_config=config_values.invalid_paths()[:ITEMS_MAX],
+        config_sources=tuple(config_sources[:ITEMS_MAX]),
         is_stale=kernel.log.is_stale,
         failovers=tuple(routing.failovers(clock.now() - FAILOVER_WINDOW)[:ITEMS_MAX]),
         ambiguous_services=tuple(ambiguous[:ITEMS_MAX]),

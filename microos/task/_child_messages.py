@@ -97,6 +97,8 @@ class ChildSetup:
     credential_dir: Path | None
     agent_dir: Path | None
     """The directory in which to look for the agent, if the parent is a client of one."""
+    inherited_config: Path | None
+    """Where the parent keeps the last good values of its config sources."""
     log_levels: dict[str, int]
     log_handlers: frozenset[tuple[str, str, int]]
     """The `LogKey` of each of the parent's handlers."""

@@ -17,6 +17,7 @@ or have no channel through which a running task reports its logs and its progres
 
 from __future__ import annotations
 
+import os
 import pickle
 import signal
 import socket
@@ -211,6 +212,7 @@ class ProcessPool:
             settings=self._client_settings(),
             credential_dir=None if user is None else user.data_dir,
             agent_dir=workers.directory if workers and has_agent else None,
+            inherited_config=kernel.runtime.kept_config,
             log_levels=log_levels(),
             log_handlers=handler_keys(),
             parent_id=kernel.node_id,
@@ -223,8 +225,12 @@ class ProcessPool:
         seeds = tuple(map(str, _seeds_for_child(kernel)))
         # The child keeps the hosts, but not the ports, which this node may be using.
         bind, advertise = port_ranges(kernel.settings)
+        # A task may change the working directory before the child opens its node.
+        directory = self.application.directory
+        files = [os.path.join(directory, name) for name in kernel.settings.config.files]
         return kernel.settings.replace(
             client=True,
+            config={"files": files},
             seeds=seeds or kernel.settings.seeds,
             bootstrap="join",
             data_dir=None,

@@ -103,6 +103,8 @@ EXEMPT = {
     "_admin/web/": ("*", "a server for real clients"),
     "http/": ("*", "a server for real clients"),
     "integrations/": ("*", "real web frameworks and their workers"),
+    "config/_last_good.py": ("*", "real files; a simulated node keeps no copy"),
+    "_hosting/workers/kept_config.py": ("*", "real directories and file locks"),
     "config/_sources.py": ("*", "real files and servers, in threads"),
     "log/_levels.py": ("*", "the loggers of the process; unused in the simulator"),
     "log/_forwarding.py": ("*", "the loggers of real child processes"),

@@ -41,16 +41,23 @@ USED_LATER = ("microos._admin.control.server", "microos._node.restore")
 
 
 def agent_of(
-    registry: SiblingRegistry, settings: Settings, role: str, server_pid: int | None
+    registry: SiblingRegistry,
+    settings: Settings,
+    role: str,
+    server_pid: int | None,
+    inherited_config: Path | None,
 ) -> Companion:
     """Return the agent of this process's directory, which needn't be running.
 
     Args:
         role: The start of the member's generated name.
+        inherited_config: See `NodePlan.inherited_config`.
     """
     if settings.data_dir is not None:
         settings = settings.replace(data_dir=registry.directory)  # That path is absolute.
-    agent = _Agent(registry.directory, registry.own, settings, role, console_setup())
+    agent = _Agent(
+        registry.directory, registry.own, settings, role, console_setup(), inherited_config
+    )
     # The settings arrive through a socket, so their secrets needn't show in the environment.
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(VARIABLE_PREFIX)
@@ -67,6 +74,7 @@ class _Agent:
     settings: Settings
     role: str
     console: ConsoleSetup
+    inherited_config: Path | None
 
     def main(self, on_started: Callable[[], object]) -> None:
         for name in USED_LATER:
@@ -95,6 +103,7 @@ class _Agent:
                 registry=registry,
                 credential_dir=self.settings.data_dir,
                 join_timeout=0.0,
+                inherited_config=self.inherited_config,
             )
             node = await stack.enter_async_context(run_on_this_machine(plan, same_loop_adapter))
             kernel = features_of(node).kernel

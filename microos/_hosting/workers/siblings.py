@@ -419,8 +419,6 @@ def _start_time(pid: int) -> str:
 
 def temporary_directory(parent: int, own: ProcessRecord, settings: Settings) -> Path:
     """Return the temporary directory for `parent`'s workers, and clean up orphaned directories."""
-    root = private_directory()
-    _remove_orphans(root)
     # Processes only share a directory if they run the same application in the same way.
     identity = (
         (own.network, own.cluster, own.secrets, own.services),
@@ -428,14 +426,21 @@ def temporary_directory(parent: int, own: ProcessRecord, settings: Settings) -> 
         (sys.argv, os.environ.get("PYTEST_CURRENT_TEST")),
     )
     digest = hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
-    name = f"workers-{parent}-{_start_time(parent)}-{digest}"
+    prefix = directory_of_server(parent, digest)
     # Each additional node in this process uses a separate directory, and therefore forms a separate
     # cluster.
     for number in count():
-        directory = root / f"{name}-{number}"
+        directory = Path(f"{prefix}-{number}")
         if _claims.setdefault(directory, own) is own:
             return directory
     raise AssertionError("unreachable")
+
+
+def directory_of_server(pid: int, name: str) -> Path:
+    """Return a private path that becomes an orphan when a process exits, and clean up orphans."""
+    root = private_directory()
+    _remove_orphans(root)
+    return root / f"workers-{pid}-{_start_time(pid)}-{name}"
 
 
 def _remove_orphans(root: Path) -> None:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, TypeVar
 
+import trio
+
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.ordered_set import OrderedSet
 from microos._kernel.execution.handle import in_caller, in_node
@@ -50,7 +52,11 @@ class WatchRegistry:
         return sum(signal.is_stale for signals in self._open.values() for signal in signals)
 
     def watch(
-        self, key: str, current: Callable[[], T], convert: Callable[[Any], T] | None = None
+        self,
+        key: str,
+        current: Callable[[], T],
+        convert: Callable[[Any], T] | None = None,
+        available: trio.Event | None = None,
     ) -> Watch[T]:
         """Create a watch that yields `current()` initially and after each `notify(key)`.
 
@@ -58,8 +64,9 @@ class WatchRegistry:
 
         Args:
             convert: Applied to each state in the reader's thread.
+            available: If given, the first state waits for this event.
         """
-        return Watch(partial(self._add, key), current, convert)
+        return Watch(partial(self._add, key), current, convert, available)
 
     def notify(self, key: str) -> None:
         """Wake the watches on `key` because its state has changed."""
@@ -109,7 +116,9 @@ class Watch(ClosableIterator[T]):
         register: Callable[[_WatchSignal], Release],
         current: Callable[[], Any],
         convert: Callable[[Any], T] | None,
+        available: trio.Event | None = None,
     ) -> None:
+        self._available = available
         self._register = register
         self._current = current
         self._convert = convert
@@ -124,6 +133,8 @@ class Watch(ClosableIterator[T]):
         return state if self._convert is None else self._convert(state)
 
     async def _receive(self) -> Any:
+        if self._available is not None and not self._available.is_set():
+            await self._unless_closed(self._available.wait())
         signal = self._signal
         while True:
             await self._unless_closed(signal.changed.wait())

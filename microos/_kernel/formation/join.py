@@ -85,6 +85,8 @@ class ClusterFinder:
         members.on_change(self._members_changed)
         self.bootstrapper: Bootstrapper | None = None
         """The running bootstrapper, or None if no bootstrap is in progress."""
+        self.creates_alone = False
+        """Whether this node needs no other to create a cluster, if it finds none."""
         self.listening_time = 0.0
         """The seconds for which this node looks for a cluster before it creates one alone."""
 
@@ -206,6 +208,7 @@ class ClusterFinder:
         """Create a cluster without anyone's agreement, unless an existing one turns up."""
         from microos.raft.bootstrap import single_node_cluster
 
+        self.creates_alone = True
         # Listen first if former peers could be dialing this node, which may have lost its disk.
         settings = self._settings
         has_fixed_port = parse_port_range(settings.bind).first != 0

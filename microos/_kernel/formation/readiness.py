@@ -3,8 +3,9 @@
 no cluster yet ─▶ in the group and caught up ─▶ all readiness conditions met
                   `is_ready`, `wait_ready`      `missing_data`, `has_data`
 
-The application's code needs less than that, namely `has_state`: the config, the policy and the
-registered instances. Catching up provides them, and so does a member's last known copy.
+The application's code needs less than that, namely `has_config`. That takes the values of the
+node's own config sources, and `has_state`: the cluster's config, the policy and the registered
+instances. Catching up provides those, and so does a member's last known copy.
 
 Threads: node only.
 """
@@ -61,10 +62,14 @@ class NodeReadiness:
 
     def __post_init__(self) -> None:
         self._clock = self._local.runtime.clock
-        self._unmet: list[Callable[[], str]] = []
+        self._unmet: list[Callable[[], str]] = [self.missing_config]
         self._state_callbacks: list[Callable[[], None]] = []
         self.has_state = trio.Event()
         """Set once this node has a copy of the replicated state, even a stale one."""
+        self._missing_sources = ""
+        self._config_callbacks: list[Callable[[], None]] = []
+        self.has_config = trio.Event()
+        """Set once the application may run: with `has_state`, unless a config source is late."""
         self.state_due = trio.Event()
         """Set with `has_state`, or after `STATE_EXPECTED_WITHIN` if that comes first."""
         self.has_own_copy = False
@@ -129,6 +134,29 @@ class NodeReadiness:
         self.state_due.set()
         for callback in self._state_callbacks:
             callback()
+        self._check_config()
+
+    def on_config(self, callback: Callable[[], None]) -> None:
+        """Call `callback` as soon as `has_config` is set, which may be now."""
+        if self.has_config.is_set():
+            callback()
+        else:
+            self._config_callbacks.append(callback)
+
+    def report_sources(self, missing: str) -> None:
+        """Record which config sources have no values yet, starting before the node does."""
+        self._missing_sources = missing
+        self._check_config()
+
+    def _check_config(self) -> None:
+        if self.has_state.is_set() and not (self._missing_sources or self.has_config.is_set()):
+            self.has_config.set()
+            for callback in self._config_callbacks:
+                callback()
+
+    def missing_config(self) -> str:
+        """Explain why `has_config` isn't set, or return an empty string if it is."""
+        return self.missing_state() or self._missing_sources
 
     async def expect_state(self) -> None:
         """Limit how long callers wait for the state (`state_due`), and log if it stays missing."""
@@ -144,9 +172,11 @@ class NodeReadiness:
         """Wait a bounded time for the state, provided that our disk or a known member has a copy.
 
         Joining a large or distant cluster takes a while, and so does finding that there is no
-        quorum. If `open` returned meanwhile, the application's first call would fail.
+        quorum. If `open` returned meanwhile, the application's first call or config read would
+        fail. The same goes for a node that is about to create its cluster alone.
         """
-        if self.has_state.is_set() or not (self.has_own_copy or self._members.with_log()):
+        is_available = self.has_own_copy or self._members.with_log() or self._finder.creates_alone
+        if self.has_state.is_set() or not is_available:
             return
         self._stop_waiting_at = min(self._stop_waiting_at, self._clock.now() + self._open_patience)
         with self._clock.timeout_at(self._stop_waiting_at):

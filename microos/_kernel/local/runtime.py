@@ -77,6 +77,10 @@ class Runtime(msgspec.Struct, frozen=True):
     """The workers that share a directory with this node's application, if there can be any."""
     is_worker: bool = False
     """Whether an application server may have started this process to replace a running one."""
+    inherited_config: Path | None = None
+    """The directory in which other processes keep the last good values of our config sources."""
+    kept_config: Path | None = None
+    """Where to keep those values for the processes that may follow this one, or work for it."""
     host_name: str = ""
     """The machine's name, which becomes part of generated node names."""
     pid: int = 0
@@ -97,6 +101,8 @@ def system(
     is_shared: bool = False,
     workers: WorkerRegistry | None = None,
     is_worker: bool = False,
+    inherited_config: Path | None = None,
+    kept_config: Path | None = None,
 ) -> Runtime:
     """Return a runtime backed by the operating system.
 
@@ -141,6 +147,8 @@ def system(
         is_shared=is_shared,
         workers=workers,
         is_worker=is_worker,
+        inherited_config=inherited_config,
+        kept_config=kept_config,
         host_name=os.uname().nodename,
         pid=os.getpid(),
         user_credential=UserCredential.of_this_process(data_dir),

@@ -3,8 +3,9 @@
 1. `open_local_node` reads the node's identity and its Raft log, and binds its ports.
 2. `Kernel` builds membership, calls and the replicated log (`_kernel/kernel.py`).
 3. `Node` builds the front ends, and the features on top of the kernel (`_node/features.py`).
+   It then reads its config files and URL (`config/_loading.py`).
 4. `Kernel.start` starts the tasks that all of those have registered. Nothing ran until now.
-5. `ServiceHost.start` serves the application, as soon as the node has the cluster's state.
+5. `ServiceHost.start` serves the application, as soon as the node has its config.
 
 When the block exits, the graceful shutdown runs (`_kernel/shutdown/sequence.py`).
 """
@@ -57,6 +58,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     role: str = "",
     exporters: Sequence[TraceExporter] = (),
     defers_lifespans: bool = False,
+    requires_config: bool = True,
 ) -> AsyncIterator[Node]:
     """Run a node in the given runtime until the block exits.
 
@@ -72,6 +74,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
         exporters: Receive every trace that the node stores.
         defers_lifespans: If true and a service has lifespan hooks, the caller must start the
             `ServiceHost`.
+        requires_config: Whether a config source may keep the node from starting or being ready.
     """
     service = services[0].name if services else ""
 
@@ -92,6 +95,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
     try:
         node = Node(kernel, services, middleware, make_adapter, exporters)
         host = features_of(node).host
+        await features_of(node).config_resolver.load_sources(is_required=requires_config)
         attach_admin(node)
 
         # The node's tasks run in a shielded nursery of the runner's, so that they are still there

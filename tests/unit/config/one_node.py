@@ -57,6 +57,9 @@ class OneNode:
         # This object stands in for every part of the kernel.
         self.members = self.calls = self.telemetry = self.tasks = self
         self.state_machines = self.log = self.shutdown = self
+        has_config = trio.Event()
+        has_config.set()
+        self.readiness = SimpleNamespace(on_state=lambda call: call(), has_config=has_config)
         self.reencryption = SimpleNamespace(register=lambda task: None)
         part: Any = self
         self.broadcaster = Broadcaster(self.runtime.clock, part, part, self.access, unused)

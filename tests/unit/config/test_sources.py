@@ -61,8 +61,7 @@ async def test_files_are_reloaded_and_a_broken_one_keeps_its_last_good_values(
     file.write_text('{"a": {"n": 0}}')
     other.write_text("[b]\nn = 0\n")
     files = [str(file), str(other), str(missing)]
-    # Nothing listens on port 1.
-    sources = {"files": files, "url": "http://127.0.0.1:1/c.json", "url_interval": 0.1}
+    sources = {"files": files}
     diagnostics: list[object] = []
     async with microos.open(
         settings=tune(Settings.local(), config=sources),
@@ -102,10 +101,6 @@ async def test_files_are_reloaded_and_a_broken_one_keeps_its_last_good_values(
         await until(config, "c.n", lambda value: value == 1)
         other.write_text("[b]\nn = 2")
         await until(config, "b.n", lambda value: value == 2)
-        await eventually(lambda: config.sources()[3].error != "")
-        url = config.sources()[3]
-        assert (url.layer, url.state) == ("url", "failed")
-        assert "refused" in url.error
         assert [source.state for source in config.sources()[:3]] == ["ok"] * 3
         recovered = [
             diagnostic.fields["source"]
@@ -143,6 +138,8 @@ class Server:
         if status == 302:
             request.send_header("Location", f"/hop/{int(left) - 1}")
         request.send_header("ETag", self.tag)
+        if kind == "cut":
+            request.send_header("Content-Length", str(len(self.body) + 10))
         request.end_headers()
         if kind == "slow":
             self.end.wait(TIMEOUT)
@@ -222,6 +219,7 @@ async def test_every_source_gives_applications_the_same_values(
         "values": [f"environment={to_json(FIRST)}"],
     }
     async with microos.open(settings=tune(Settings.local(), config=settings)) as node:
+        await node.wait_ready(TIMEOUT)
         for value in (FIRST, SECOND):
             for kind, path in files.items():
                 path.write_text(WRITERS[kind]({kind: value}), encoding="utf-8")
@@ -262,6 +260,13 @@ def test_url_sources_limit_redirects_size_and_time(
     monkeypatch.setattr(sources, "TIMEOUT", 0.1)
     with pytest.raises(TimeoutError):
         UrlReader(f"{server.url}/slow").read()
+
+
+def test_a_response_that_is_cut_short_is_not_parsed(server: Server) -> None:
+    server.body = b"limit = 10"
+
+    with pytest.raises(ConnectionError, match="before the response was complete"):
+        UrlReader(f"{server.url}/cut/a.toml").read()
 
 
 def test_a_replaced_file_is_reloaded_even_with_the_same_size_and_time(tmp_path: Path) -> None:

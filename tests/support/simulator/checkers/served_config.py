@@ -29,7 +29,8 @@ class ServedConfigChecker:
         """How many changes each past or present member must still have after a crash."""
 
     def _changes(self, node: Node) -> int:
-        return sum(node.config.read(f"k{key}").version for key in range(self._keys))
+        replica = node.config._state_machine  # `read` would raise while the node has no state.
+        return sum(replica.version_of("default", f"k{key}") for key in range(self._keys))
 
     def record_copies(self, members: Iterable[str], running: Iterable[Node]) -> None:
         for node_id in members:

@@ -8,6 +8,7 @@ uncertain error leaves the outcome unknown.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from random import Random
 
 import msgspec
@@ -15,7 +16,13 @@ import trio
 
 from microos._base import limits
 from microos._node.node import Node
-from microos.errors import LeaseLostError, MicroosError, RejectedError, UnavailableError
+from microos.errors import (
+    LeaseLostError,
+    MicroosError,
+    NoQuorumError,
+    RejectedError,
+    UnavailableError,
+)
 from microos.sync._lock import Lease
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import exponential
@@ -104,7 +111,10 @@ class Users:
     async def _set(self, client: str, name: str) -> None:
         self._written += 1
         value = f"{client}.{self._written}"
-        known = self._node.config.read(name).version if self._chance.random() < 0.5 else None
+        known = None
+        if self._chance.random() < 0.5:
+            with suppress(NoQuorumError):  # The node may not have the config yet.
+                known = self._node.config.read(name).version
         operation = self._begin(Operation("set", client, name, self._sim.now, value))
 
         async def act() -> None:

@@ -146,7 +146,10 @@ class LinkUsers:
 
     async def _read(self) -> None:
         while await self._continues():
-            state = self._node.config.read("link")
+            try:
+                state = self._node.config.read("link")
+            except NoQuorumError:  # The node doesn't have the config yet.
+                continue
             if not state.is_stale:
                 self._checker.read(self._process.name, state.version)
 
