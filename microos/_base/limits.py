@@ -842,6 +842,16 @@ At the limit, the oldest idle endpoint is evicted.
 ROUTER_SERVICES = 65_536
 """The number of service names remembered, to distinguish unknown services from departed ones."""
 
+# What users save in files, or pipe into commands.
+TEXT_FILE_MAX = 1 * MIB
+"""The size of a file of settings, variables or certificates."""
+
+SECRET_INPUT_MAX = 16 * KIB
+"""The size of a file or a pipe that holds a key, a password or a token."""
+
+STANDARD_INPUT_MAX = 8 * MIB
+"""The size of a value that is piped into a command. Indented JSON is larger than what is sent."""
+
 # The control socket.
 CONTROL_CLIENTS = 64
 CONTROL_BODY_MAX = 2 * MIB

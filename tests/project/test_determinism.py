@@ -47,6 +47,7 @@ EXEMPT = {
         "*",
         "a lock between threads; uncontended in the simulator",
     ),
+    "_base/encoding/text.py": ("read_bytes", "the files that users name"),
     "_base/process/env_file.py": ("*", "the real process"),
     "_base/process/test_runs.py": ("*", "the real process"),
     "_hosting/destination.py": ("*", "real directories, once, before a node opens"),

@@ -1,1 +1,1 @@
-"""Bytes and JSON for the platform's own messages: the protocol codec and stable hashes."""
+"""Bytes, text and JSON: the protocol codec, stable hashes, and reading what users have saved."""
