@@ -87,8 +87,8 @@ class ClusterDocuments:
         self._clock = kernel.runtime.clock
         self._hlc = HybridClock()
         self.state_machine = ConfigStateMachine()
-        self.is_loaded = False
-        """Whether the replica is more than an empty placeholder. Threads: any.
+        self._is_loaded = False
+        """Whether the replica has been filled by the cluster. Threads: any.
 
         A member can commit and confirm before `has_state`, and must then read its own writes.
         """
@@ -98,11 +98,11 @@ class ClusterDocuments:
         kernel.shutdown.add_handover("config", self._unclaimed)
 
     def _mark_loaded(self) -> None:
-        self.is_loaded = True
+        self._is_loaded = True
 
     def require_loaded(self) -> None:
         """Raise `NoQuorumError` if the replica would pass off every value as unset."""
-        if not self.is_loaded:
+        if not (self._is_loaded or self._kernel.readiness.has_own_copy):
             raise NoQuorumError(
                 f"the config can't be read yet, because node {self._node_name!r} is "
                 f"{AWAITING_STATE}; retry, or call `node.wait_ready()` first"
