@@ -47,7 +47,7 @@ class CliSyntax:
 def parse_label(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not name or not equals:
-        raise ValueError(f"expected NAME=VALUE, got {text!r}")
+        raise ValueError("expected NAME=VALUE")
     return name, value
 
 

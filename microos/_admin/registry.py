@@ -310,6 +310,11 @@ class AdminCaller:
     started: Callable[[], Awaitable[None]] | None = None
     """A callback that `confirm_start` invokes, if the transport provides one."""
 
+    @property
+    def is_application(self) -> bool:
+        """Whether the caller is a program that uses the values it reads, and not an operator."""
+        return False
+
     async def confirm_start(self) -> None:
         """Notify the client that the stream is established and won't miss any later item."""
         if self.started is not None:

@@ -30,6 +30,7 @@ from microos._base.version import microos_version
 from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
 from microos._cli.signals import StopRequests, make_terminable
+from microos._cli.usage import OptionParser
 from microos._node.internals import features_of
 from microos.errors import MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.log._file import RotatingLogFile
@@ -167,7 +168,7 @@ def start_logging(
 
 def parser() -> argparse.ArgumentParser:
     """Return the argument parser of `microos-node`."""
-    parser = argparse.ArgumentParser(
+    parser = OptionParser(
         prog="microos-node",
         usage="%(prog)s [OPTIONS]\n       %(prog)s recover [OPTIONS]",
         description="Run a microos cluster node until it is stopped.",

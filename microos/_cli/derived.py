@@ -16,10 +16,8 @@
 from __future__ import annotations
 
 import inspect
-import json
 import os
 import re
-import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -44,9 +42,6 @@ from microos._cli.target import (
     global_options,
     prompt_secret,
 )
-
-ECHOED_VALUE_MAX = 60
-"""Error messages truncate values to this many characters."""
 
 LOCAL_COMMANDS: dict[str, click.Command] = {}
 """The commands that don't connect to a node."""
@@ -374,13 +369,7 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
     try:
         return msgspec.json.decode(value.encode("utf-8", "surrogateescape"))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        if len(value) > ECHOED_VALUE_MAX:
-            excerpt = f"{value[:ECHOED_VALUE_MAX]}..."
-            quoted = "it in double quotes"
-        else:
-            excerpt = value
-            quoted = shlex.quote(json.dumps(value, ensure_ascii=False))
+        # The value may be a password, so we only say where the problem is.
         raise click.UsageError(
-            f"{name} is not valid JSON: {excerpt} ({error}). To pass a string, write {quoted} or "
-            "add --text."
-        ) from error
+            f"{name} is not valid JSON ({error}). To pass a string, add --text."
+        ) from None

@@ -42,6 +42,7 @@ from microos._cli.exits import USAGE, report_error
 from microos._cli.importing import split_target
 from microos._cli.run import WORKERS_MAX, ServiceProcess
 from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exit, exit_soon
+from microos._cli.usage import OptionParser
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.detection import declare_server
 from microos._kernel.net.local import DEV_ADDRESS_FILE
@@ -103,7 +104,7 @@ class DevProject(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def parser() -> argparse.ArgumentParser:
     """Return the argument parser of `microos dev`."""
-    parser = argparse.ArgumentParser(
+    parser = OptionParser(
         prog=PROGRAM,
         description="Run the services and web applications in pyproject.toml, with live reload.",
         epilog=EXAMPLES,

@@ -17,6 +17,7 @@ import os
 import sys
 from typing import TextIO
 
+from microos._base.addresses.urls import redact_urls
 from microos._base.telemetry.log_record import escape_for_terminal
 from microos.errors import (
     MicroosError,
@@ -48,7 +49,7 @@ def report_error(program: str, error: MicroosError) -> int:
         suffix = f" {json.dumps(fields, ensure_ascii=False)}" if fields else ""
         lines = [f"{error.error_name}: {lines[0]}{suffix}"]
     for line in lines:
-        _print_error(f"{program}: {escape_for_terminal(line)}\n")
+        _print_error(f"{program}: {escape_for_terminal(redact_urls(line))}\n")
     return next((code for kind, code in CODES if isinstance(error, kind)), 1)
 
 

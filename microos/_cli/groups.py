@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
+from microos._base.addresses.urls import redact_urls
 from microos._cli.target import click, global_options
 
 SECTIONS = {
@@ -48,6 +49,22 @@ SECTIONS = {
 
 class Command(click.Command):
     """A command whose help lists its own options separately from the global ones."""
+
+    allow_extra_args = True  # We reject them ourselves, because click would quote them.
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            extra = super().parse_args(ctx, args)
+        except click.UsageError as error:
+            error.message = redact_urls(error.message)
+            raise
+        if extra and not isinstance(self, click.Group) and not ctx.resilient_parsing:
+            # They may be a password, or the rest of one that contains a space.
+            ctx.fail(
+                f"Got {len(extra)} more than the expected number of arguments. If a value contains "
+                "spaces, quote it."
+            )
+        return extra
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         shared = {each.help for each in global_options()}

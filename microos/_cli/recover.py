@@ -14,6 +14,7 @@ import trio
 
 from microos._base.telemetry.log_record import escape_for_terminal
 from microos._cli.exits import INTERRUPTED, USAGE, report_error
+from microos._cli.usage import OptionParser
 from microos._kernel.formation.recovery import RecoveryReport
 from microos._node.startup.recover import recover
 from microos.errors import MicroosError, SettingsError
@@ -44,7 +45,7 @@ WARNING = "the cluster will continue from this node's log, and any later changes
 
 def parser() -> argparse.ArgumentParser:
     """Return the argument parser of `microos-node recover`."""
-    parser = argparse.ArgumentParser(
+    parser = OptionParser(
         prog=PROGRAM,
         description=DESCRIPTION,
         epilog=EXAMPLES,

@@ -39,6 +39,7 @@ from microos._cli.supervisor import (
     describe_exit,
     exit_soon,
 )
+from microos._cli.usage import OptionParser
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.detection import declare_server
 from microos._hosting.servers.reloading import HELD_SIGNALS, Invocation
@@ -76,7 +77,7 @@ exit codes:
 
 def parser() -> argparse.ArgumentParser:
     """Return the argument parser of `microos run`."""
-    parser = argparse.ArgumentParser(
+    parser = OptionParser(
         prog=PROGRAM,
         usage="%(prog)s MODULE:SERVICE... [OPTIONS]",
         description="Serve your services until the process is stopped.",

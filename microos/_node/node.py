@@ -348,7 +348,7 @@ class Node(NodeHandle):
         codec = messages.declared_codecs.get(topic, UNTYPED)
         # Formatting the error's prefix costs about as much as encoding a small literal does.
         literal = encode_literal(message) if codec is UNTYPED else None
-        data = literal or codec.encode(message, f"cannot publish to {topic!r}")
+        data = literal or codec.encode_marked(message, f"cannot publish to {topic!r}")
         return await in_node(messages.publish(topic, data))
 
     @overload

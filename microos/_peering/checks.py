@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from microos._base.addresses.urls import redact_url
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.types import is_loopback_host
 from microos._kernel.net.http_client import check_ca, parse_url
@@ -52,7 +53,7 @@ def check_peering(settings: Settings, peering: Peering, *, allow_http: bool) -> 
     for url in peering.urls:
         target = parse_url(url)
         if "?" in url:
-            raise ValueError(f"expected a URL without a query, got {url!r}")
+            raise ValueError(f"expected a URL without a query, got {redact_url(url)!r}")
         if not (target.is_tls or allow_http or is_loopback_host(target.host)):
             raise ValueError(
                 f"{url} would send the credential and all data unencrypted; use https, or pass "

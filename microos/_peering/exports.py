@@ -48,7 +48,13 @@ from microos.errors import (
 from microos.event._log.chunk import EventFilter
 from microos.event._log.commands import CopyOffset
 from microos.event._parts import EventParts
-from microos.event._record import SPAN_HEADERS_AT, EventRecord, decode_record, is_redelivery
+from microos.event._record import (
+    SPAN_HEADERS_AT,
+    EventRecord,
+    decode_record,
+    is_redelivery,
+    without_secret_marker,
+)
 from microos.event._topic import matches_any
 from microos.router._endpoint import not_offered
 from microos.router._middleware import EncodedContract
@@ -272,6 +278,8 @@ class Exports:
         # A new reader, which names no cluster, hasn't missed what was gone before it came.
         has_gap = any(after < each <= position for each in (*gaps, log.forgotten))
         has_gap &= bool(request.after.cluster_id)
+        if not request.takes_markers:
+            events = [(at, without_secret_marker(record)) for at, record in events]
         offset = CopyOffset(cluster_id, position)
         periods = log.periods if request.topics and log.periods[-1:] != (request.period,) else ()
         return EventBatch(

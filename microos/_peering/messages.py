@@ -152,6 +152,8 @@ class EventsRequest(msgspec.Struct, frozen=True, array_like=True):
     """The bytes that the events may have. The first one is sent regardless."""
     period: EventPeriod | None = None
     """The latest period that the reader knows."""
+    takes_markers: bool = False
+    """Whether values may have secret markers, which releases up to 0.7 can't read."""
 
     def leaves_out(self, topic: str) -> bool:
         return topic not in self.topics and matches_any(self.without, topic)

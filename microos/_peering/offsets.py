@@ -96,6 +96,7 @@ class TopicOffsets:
             CopyOffset(self._cluster_id if has_read else "", after),
             until=min([each for each in (ready | patterns).values() if each > after], default=None),
             without=tuple(without),
+            takes_markers=True,
             period=next(reversed(self._periods), None),
         )
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from urllib.parse import urlsplit
 
 import msgspec
 
 from microos._base import limits
+from microos._base.addresses.urls import redact_url, split_url
 from microos._base.failures.exceptions import MultiStepChange
 from microos._base.python.arguments import require_str
 from microos._base.security.access import ADMIN, SCOPE, SIGN_UP, check_scope_name
@@ -416,11 +416,11 @@ def require_list(argument: str, values: Collection[str] | None) -> None:
 
 def check_redirect(url: str) -> None:
     """Raise `ValueError` unless a redirect URI uses HTTPS, or HTTP on the loopback interface."""
-    parts = urlsplit(url)
+    parts = split_url(url)
     is_local = parts.scheme == "http" and parts.hostname in ("localhost", "127.0.0.1", "::1")
     if not (parts.scheme == "https" or is_local) or not parts.hostname or parts.fragment:
         raise ValueError(
-            f"a redirect URL must start with https:// or http://localhost, got {url!r}"
+            f"a redirect URL must start with https:// or http://localhost, got {redact_url(url)!r}"
         )
 
 

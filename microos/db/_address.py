@@ -10,6 +10,8 @@ from __future__ import annotations
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from microos._base.addresses.urls import split_url
+
 
 class ServerAddress(NamedTuple):
     """The components of a database URL."""
@@ -32,7 +34,7 @@ def parse_address(url: str, default_port: int, tls_scheme: str) -> ServerAddress
     Raises:
         ValueError: If the URL is invalid. The message omits the URL, which may contain a password.
     """
-    parts = urlsplit(url)
+    parts = split_url(url)
     # `urlsplit` understands only a single host, so we take the authority apart ourselves.
     user_info, at_sign, hosts = parts.netloc.rpartition("@")
     servers = _parse_servers(hosts, default_port)

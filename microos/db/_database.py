@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from microos._base.telemetry.log_record import safe_str
+from microos._base.values.secrets import without_marker
 from microos._base.values.skeleton import Skeleton, exceeds
 from microos.db import _outbox as outbox
 from microos.db._backend import (
@@ -473,7 +474,7 @@ class Database:
 
 def _exceeds(data: str, skeleton: str) -> bool:
     try:
-        plain = msgspec.json.decode(data)
+        plain = msgspec.json.decode(without_marker(data.encode()))
     except (msgspec.DecodeError, RecursionError):
         return False  # No release can read it, so it has no fields to keep.
     return exceeds(plain, _parse_skeleton(skeleton))

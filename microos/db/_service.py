@@ -23,7 +23,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import quote, unquote
 
 import msgspec
 from msgspec.structs import replace
@@ -275,7 +275,7 @@ class ServedDatabase:
     def _translate(self, error: Exception, database: Database, *, is_check: bool) -> MicroosError:
         """Return the error to raise in place of a driver's exception."""
         # The driver's message may quote the password, with or without percent-encoding.
-        password = urlsplit(self._url).password or ""
+        password = self._url.partition("://")[2].rpartition("@")[0].partition(":")[2]
         return translate(
             error,
             database.backend.classify_error(error),

@@ -24,6 +24,7 @@ from microos._base import limits
 from microos._base.encoding.codec import Decoder, type_name
 from microos._base.python.arguments import require_seconds, require_str
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
+from microos._base.values.secrets import inherit_marker
 from microos._base.values.shapes import Shape, members_of
 from microos._kernel.execution.handle import Handle, any_thread, in_caller
 from microos.db._backend import NEVER, FieldKind, StoredRow
@@ -141,7 +142,7 @@ class Table(Handle, Generic[T]):
         self._codec: Codec[T] = storage_codec_of(type, f"table {name!r}")
         self._keys = _json_keys(self._codec)
         """Maps field names and aliases to JSON keys, so that searches accept either."""
-        fields = None if type is Any else indexable_fields(self._codec)
+        fields = None if self._codec.hint is Any else indexable_fields(self._codec)
         defaults = declared_defaults(members_of(self._codec.shape)[0], fields) if fields else ""
         self._schema = TableDefinition(name, fields, defaults)
         self._uses_declared_defaults = False
@@ -490,7 +491,7 @@ class Table(Handle, Generic[T]):
 
     def _encode(self, id: str, value: T) -> str:
         """Encode a value as JSON, checking that it can be decoded as the table's type."""
-        data = self._codec.encode(value, f"table {self.name!r}, record {id!r}", "json")
+        data = self._codec.encode_marked(value, f"table {self.name!r}, record {id!r}", "json")
         return self._within_limit(id, data)
 
     def _merge(self, row: StoredRow, data: str) -> str:
@@ -503,12 +504,14 @@ class Table(Handle, Generic[T]):
                 f"{error}. It was not updated, because that would erase fields that the type "
                 "doesn't declare; to replace it regardless, use `put`"
             ) from error
-        unknown = codec.unknown_fields(row.data, stored, "json")
+        unknown = codec.unknown_fields(row.data.encode(), stored, "json")
         if unknown is None:
             return data
         encoded = data.encode()
-        value = codec.decode(encoded, "json")  # The caller may have modified the original by now.
-        return self._within_limit(row.id, codec.add_unknown_fields(unknown, value, encoded, "json"))
+        # The caller may have modified the original by now.
+        value = codec.decode_marked(encoded, "json")
+        merged = codec.add_unknown_fields(unknown, value, encoded, "json")
+        return self._within_limit(row.id, inherit_marker(merged, row.data.encode(), "json"))
 
     def _within_limit(self, id: str, data: bytes) -> str:
         if len(data) > limits.DB_DATA_MAX:
@@ -520,7 +523,7 @@ class Table(Handle, Generic[T]):
 
     def _record(self, row: StoredRow) -> Record[T]:
         try:
-            value = self._codec.decode(row.data.encode(), "json")
+            value = self._codec.decode_marked(row.data.encode(), "json")
         except InvalidValueError as error:
             raise RejectedError(
                 f"table {self.name!r}, record {row.id!r}: the stored value is not a valid "

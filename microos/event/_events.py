@@ -10,6 +10,7 @@ subscribers (`event/_messages/transient.py`) and at least once to each consumer 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 from math import inf
 from typing import Any, TypeVar, overload
 
@@ -23,7 +24,7 @@ from microos._base.python.arguments import (
 )
 from microos._base.security.access import ADMIN
 from microos._base.telemetry.log_record import log_event
-from microos._base.values import UNTYPED
+from microos._base.values import UNTYPED, codec_of
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
 from microos.errors import RejectedError, UncertainError
@@ -81,6 +82,7 @@ class Events(Handle):
         self._reads = parts.reads
         self._failures = parts.failures
         self._delays = delays
+        self._codec = UNTYPED
 
     @overload
     def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
@@ -126,7 +128,7 @@ class Events(Handle):
             UnavailableError: If the timeout expires or the event store is unreachable.
         """
         with self._parts.read_timeout("failing", timeout):
-            return await self._failures.find(group, limit, is_dead=False)
+            return await self._failures.find(group, limit, self._codec, is_dead=False)
 
     async def dead_letters(
         self, group: str, *, limit: int = 100, timeout: float = inf
@@ -148,7 +150,7 @@ class Events(Handle):
             RejectedError, UnauthorizedError, UnavailableError: As for `failing`.
         """
         with self._parts.read_timeout("dead_letters", timeout):
-            return await self._failures.find(group, limit, is_dead=True)
+            return await self._failures.find(group, limit, self._codec, is_dead=True)
 
     async def retry_one(self, group: str, id: str, *, timeout: float = TIMEOUT) -> bool:
         """Redeliver a failing event without waiting for its backoff, or republish a dead letter.
@@ -322,7 +324,7 @@ class Events(Handle):
             events = await self._find(
                 event_filter, after=after, limit=limit, offset=offset, reverse=reverse
             )
-        return [decode_event(each, UNTYPED) for each in self._reads.readable(events[:limit])]
+        return [decode_event(each, self._codec) for each in self._reads.readable(events[:limit])]
 
     async def _find(
         self,
@@ -374,7 +376,7 @@ class Events(Handle):
                 events = [stored async for page in pages for stored in page]
             else:
                 events = await self._broker.search(event_filter, count=1 << 62)  # No limit.
-        return [decode_event(each, UNTYPED) for each in self._reads.readable(events)]
+        return [decode_event(each, self._codec) for each in self._reads.readable(events)]
 
     # Consumer groups and retention.
 
@@ -590,3 +592,10 @@ def _truncate_by_size(events: Sequence[StoredEvent]) -> Sequence[StoredEvent]:
         if size >= limits.RPC_BODY_MAX // 2:
             return events[:count]
     return events
+
+
+def reading_as(events: Events, type: Any) -> Events:
+    """Return a handle whose searches and lists of failures decode the values as `type`."""
+    handle = copy(events)
+    handle._codec = codec_of(type, "events")
+    return handle

@@ -13,6 +13,7 @@ from microos._base.encoding.codec import DECODE_ERRORS, Decoder, encode, encode_
 from microos._base.encoding.hashing import xxh3
 from microos._base.telemetry.trace_context import unpack_headers
 from microos._base.values import Codec
+from microos._base.values.secrets import without_marker
 from microos.errors import RejectedError
 from microos.event._topic import DEAD_LETTER_SUFFIX
 
@@ -212,7 +213,7 @@ def is_json(kind: str) -> bool:
 
 
 def packed_value(record: EventRecord, of: Any = Any) -> bytes:
-    """Return a record's value as MessagePack, ready to be passed to a handler.
+    """Return a record's value as MessagePack, which may have a secret marker.
 
     Args:
         of: The type that the handler expects. If this is `bytes`, text payloads are left undecoded.
@@ -231,6 +232,12 @@ def packed_value(record: EventRecord, of: Any = Any) -> bytes:
         return encode(record.data.decode() if is_text else record.data)
     except (*DECODE_ERRORS, OverflowError) as error:  # JSON integers can be arbitrarily large.
         raise ValueError(f"cannot decode the value as {kind}: {error}") from error
+
+
+def without_secret_marker(record: EventRecord) -> EventRecord:
+    if record.content_type:
+        return record  # The bytes are the publisher's own.
+    return msgspec.structs.replace(record, data=without_marker(record.data))
 
 
 def has_json(record: EventRecord) -> bool:
@@ -254,7 +261,7 @@ def decode_event(stored: StoredEvent, codec: Codec[T]) -> Event[T]:
         if has_json(record):
             value = codec.decode(record.data, "json", is_foreign=True)
         else:
-            value = codec.decode(packed_value(record, codec.hint))
+            value = codec.decode_marked(packed_value(record, codec.hint))
     except ValueError as error:
         if codec.hint is Any:
             return build_event(record, stored.position, record.data)

@@ -363,7 +363,7 @@ class EventWriter:
                 )
         else:
             codec = self._messages.declared_codecs.get(topic, codec)
-            data = codec.encode(value, f"topic {topic!r}")
+            data = codec.encode_marked(value, f"topic {topic!r}")
         if len(data) > limits.EVENT_MAX:
             raise LimitError(
                 f"cannot publish to {topic!r}: event size ({len(data)} bytes) exceeds the limit "
@@ -416,7 +416,7 @@ def _without_redelivery(metadata: Mapping[str, str]) -> dict[str, str]:
     a retry too: it would take the old one's ID, and every other group would skip it.
     """
     if not isinstance(metadata, Mapping):
-        raise TypeError(f"metadata must be a mapping of strings, got {metadata!r}")
+        raise TypeError(f"metadata must be a mapping of strings, got {type(metadata).__name__}")
     return {name: text for name, text in metadata.items() if name not in (FAILED_GROUP, FAILED_ID)}
 
 

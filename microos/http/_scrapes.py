@@ -8,12 +8,11 @@ from typing import Any
 
 from microos._admin.operations import operations
 from microos._admin.web.endpoint import ApiRequest, HttpCaller
-from microos._admin.web.guard import authenticate
+from microos._admin.web.guard import authenticate, handle_of_node
 from microos._admin.web.responses import RawResponse
 from microos._base.telemetry.metric_registry import registry
 from microos._hosting.workers.siblings import parent_server
 from microos._node.internals import features_of
-from microos._node.node import Node
 from microos.errors import UnauthorizedError
 from microos.metrics._process import prometheus_client_metrics
 from microos.metrics._prometheus import PLAIN, accepted_type, render_cluster, render_metrics
@@ -36,46 +35,51 @@ def scrape_process(headers: Mapping[str, str]) -> RawResponse:
     return RawResponse(status=200, body=text.encode(), headers={"Content-Type": content_type})
 
 
-def scrape_cluster(
-    scope: Mapping[str, Any], headers: Mapping[str, str], get_node: Callable[[], Any], node: Node
-) -> RawResponse:
+def scrape_cluster(headers: Mapping[str, str], get_node: Callable[[], Any]) -> RawResponse:
     """Collect the cluster's metrics in the node's thread, and render them in the calling one."""
     timeout = _timeout_per_process(headers)
-    # This path is outside the API, but it borrows the API's caller to authorize the scrape and to
-    # reach the node's thread. It only gets a token if one is needed.
-    request = ApiRequest(method="GET", path="", token="", headers=headers, names={}, query={})
-    caller = HttpCaller.from_request(node, request)
-
-    # Only an enforced policy requires a token. A node that has just started may not know yet
-    # whether there is one, and has to find out before it serves anything.
-    if not caller.access.is_known:
-        caller.wait_for(_load_policy(caller, timeout))
-    if caller.access.mode == "enforce":
-        _require_authorization_header(headers)
-        caller.token = authenticate(scope, get_node).token
-        caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
-
+    caller = _caller(headers, get_node)
     is_from_prometheus = TIMEOUT_HEADER in headers
     purpose: MetricPurpose = "prometheus" if is_from_prometheus else "scrape"
-    reporter = features_of(node).metric_reporter
+    reporter = features_of(caller.node).metric_reporter
     report: ClusterReport = caller.wait_for(reporter.scrape(MetricRequest(purpose), timeout))
     return RawResponse(
         status=200, body=render_cluster(report).encode(), headers={"Content-Type": PLAIN}
     )
 
 
+def is_policy_enforced(headers: Mapping[str, str], get_node: Callable[[], Any]) -> bool:
+    """Return whether the policy is enforced. A node that has just started has to find out first."""
+    caller = _caller(headers, get_node)
+    if not caller.access.is_known:
+        caller.wait_for(_load_policy(caller, _timeout_per_process(headers)))
+    return caller.access.mode == "enforce"
+
+
 async def _load_policy(caller: HttpCaller, timeout: float) -> None:
     await caller.access.authority.load_policy(timeout)
 
 
-def _require_authorization_header(headers: Mapping[str, str]) -> None:
-    """Tell a scraper that sends no credentials how to configure them."""
+def authorize_scrape(
+    scope: Mapping[str, Any], headers: Mapping[str, str], get_node: Callable[[], Any]
+) -> None:
+    """Raise `UnauthorizedError` unless a request has a token that may read the metrics."""
     if "authorization" not in headers:
         raise UnauthorizedError(
-            "the policy is enforced, so this path requires the token of an account with the "
-            "scope 'microos:metrics:read'; add `oauth2` to the scrape configuration",
+            "this path requires the token of an account with the scope 'microos:metrics:read'; "
+            "add `oauth2` to the scrape configuration",
             reason="unauthenticated",
         )
+    token = authenticate(scope, get_node).token
+    caller = _caller(headers, get_node, token)
+    caller.wait_for(caller.authorize(operations()["metrics.cluster"], {}))
+
+
+def _caller(headers: Mapping[str, str], get_node: Callable[[], Any], token: str = "") -> HttpCaller:
+    """Borrow the API's caller, to authorize a scrape and to reach the node's thread."""
+    node = handle_of_node(get_node())  # This blocks while a lazy node opens.
+    request = ApiRequest(method="GET", path="", token=token, headers=headers, names={}, query={})
+    return HttpCaller.from_request(node, request)
 
 
 def _timeout_per_process(headers: Mapping[str, str]) -> float:

@@ -18,6 +18,7 @@ from typing import Any
 
 from microos import blocking
 from microos._admin.web.responses import STATUSES, RawResponse, classify, encode, retry_headers
+from microos._base.addresses.urls import redact_path
 from microos._base.failures.exceptions import is_overload, origin_of, release_frames
 from microos._base.telemetry.durations import (
     FAILED,
@@ -73,7 +74,9 @@ def public_response(error: MicroosError, method: str, path: str) -> RawResponse:
 
     failure: dict[str, object] = {"kind": kind, "message": _phrase(status)}
     if status >= 500 and not is_overload(error):  # A traceback each would add to the load.
-        logger.error("%s %r failed with status %d", method, path, status, exc_info=error)
+        logger.error(
+            "%s %r failed with status %d", method, redact_path(path), status, exc_info=error
+        )
         _record_handled_exception()
     elif kind == "rejected":
         failure.update(type=error.error_name, reason=_public_reason(error))

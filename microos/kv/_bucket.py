@@ -35,6 +35,7 @@ from microos._base.security.access import CELERY_PREFIX, RESERVED_PREFIXES, Auth
 from microos._base.timing.clock import Clock
 from microos._base.types import Version
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
+from microos._base.values.secrets import inherit_marker
 from microos._base.values.unknown_fields import UnknownFields
 from microos._kernel.execution.handle import (
     Executor,
@@ -398,7 +399,7 @@ class Bucket(Handle, Generic[T]):
 
     def _decode_value(self, key: str | bytes, data: bytes) -> T:
         try:
-            return self._codec.decode(data)
+            return self._codec.decode_marked(data)
         except InvalidValueError as error:
             raise RejectedError(
                 f"bucket {self.name!r}, key {key!r}: the stored value is not a valid "
@@ -417,20 +418,27 @@ class Bucket(Handle, Generic[T]):
         return self._writes.turn(kind, own_timeout, self._timeout)
 
     def _encode_value(
-        self, key: str | bytes, value: T, unknown: UnknownFields | None = None
+        self,
+        key: str | bytes,
+        value: T,
+        previous: bytes = b"",
+        unknown: UnknownFields | None = None,
     ) -> bytes:
         """Encode a value, checking that this bucket will be able to decode it again.
 
         Args:
-            unknown: The fields to carry over from the value that this one replaces.
+            previous: The stored value, if this is an update of it.
+            unknown: The fields to carry over from that value.
 
         Raises:
             TypeError: If the value doesn't match the bucket's type.
             LimitError: If the encoded value is too large.
         """
-        data = self._codec.encode(value, f"bucket {self.name!r}, key {key!r}")
+        data = self._codec.encode_marked(value, f"bucket {self.name!r}, key {key!r}")
         if unknown is not None:
             data = self._codec.add_unknown_fields(unknown, value, data)
+        if previous:
+            data = inherit_marker(data, previous)
         if len(data) > limits.KV_VALUE_MAX:
             raise LimitError(
                 f"bucket {self.name!r}, key {key!r}: value size ({len(data)} bytes) exceeds the "
@@ -720,6 +728,7 @@ class Bucket(Handle, Generic[T]):
             remaining_ms: int | None
             if entry is None or is_tombstone(entry):
                 old_value = deepcopy(initial)  # `change` may mutate its argument and be retried.
+                stored = b""
                 unknown = remaining_ms = None
             else:
                 stored = value_of(entry)
@@ -738,7 +747,7 @@ class Bucket(Handle, Generic[T]):
                 ttl_ms = remaining_ms  # The value keeps its expiry.
             else:
                 ttl_ms = ttl_to_ms(self._ttl)  # The bucket's default applies.
-            data = self._encode_value(key, new_value, unknown)
+            data = self._encode_value(key, new_value, stored, unknown)
             turn.set_size(len(data))
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=data)
 

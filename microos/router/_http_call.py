@@ -18,7 +18,8 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import urlsplit
 
-from microos._base.telemetry.span_recorder import PATH_MAX, current_span, request_headers
+from microos._base.addresses.urls import redact_path
+from microos._base.telemetry.span_recorder import current_span, request_headers
 from microos._base.telemetry.trace_context import extract_parent, select_trace_headers
 from microos.discovery._instance import Instance
 from microos.discovery._record import is_internal
@@ -155,7 +156,7 @@ class HttpCall:
         span = self._choice._begin_attempt(parent)
         # These are fields, because the span's name becomes a label of the metrics.
         span["method"] = self._request.method
-        span["path"] = self._url.path.partition(";")[0][:PATH_MAX]  # A session ID may follow.
+        span["path"] = redact_path(self._url.path)
 
     def __exit__(
         self,

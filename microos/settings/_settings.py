@@ -15,6 +15,7 @@ from msgspec import Meta
 from msgspec.structs import asdict, force_setattr, replace
 
 from microos._base import limits
+from microos._base.addresses.urls import redact_urls
 from microos._base.python.fields import (
     SECRET,
     FieldValidationError,
@@ -280,7 +281,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         settings = _apply_to_preset(values, errors)
         errors += settings._validation_errors()
         if errors:
-            raise SettingsError(errors)
+            raise _settings_error(errors)
         _record_arguments(settings, flatten(arguments, ""))
         return settings
 
@@ -307,7 +308,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         """
         errors = self._validation_errors()
         if errors:
-            raise SettingsError(errors)
+            raise _settings_error(errors)
 
     def _validation_errors(self) -> list[str]:
         return [
@@ -527,7 +528,7 @@ def _convert_valid(given: Mapping[str, SourcedValue], errors: list[str]) -> dict
 def _explain_unknown_name(name: str, item: SourcedValue) -> str:
     """Return the most helpful error message for a name that isn't that of a setting."""
     if name in _SECTIONS:
-        return f"{name}{item.where}: expected a section [{name}], got {item.value!r}"
+        return f"{name}{item.where}: expected a section [{name}], got a single value"
     if name in ("host", "port"):
         return f"{name}{item.where}: no such setting; set `bind` to HOST:PORT or :PORT"
     if name in _FIELD_TYPES:
@@ -543,8 +544,13 @@ def _convert_all(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
     errors: list[str] = []
     values = _convert_valid(given, errors)
     if errors:
-        raise SettingsError(errors)
+        raise _settings_error(errors)
     return values
+
+
+def _settings_error(errors: list[str]) -> SettingsError:
+    # An error quotes a value that isn't meant to be secret, but a URL may be in the wrong setting.
+    return SettingsError([redact_urls(error) for error in errors])
 
 
 # Validation.

@@ -20,11 +20,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Token
 from functools import cache
+from http import HTTPMethod
 from importlib.metadata import entry_points
 from typing import Any
 from weakref import WeakSet
 
 from microos._base import limits
+from microos._base.addresses.urls import redact_request_url
 from microos._base.failures.exceptions import redact_pydantic_input
 from microos._base.python.extras import missing_extra
 from microos._base.telemetry import span_recorder as recorder
@@ -70,9 +72,9 @@ KINDS = {
     **{kind.name.lower(): kind for kind in SpanKind},
 }
 
-URL_ATTRIBUTES = ("http.url", "http.target", "url.full")
+URL_ATTRIBUTES = ("http.url", "http.target", "url.full", "url.path")
 
-PARAMETER_ATTRIBUTES = ("db.statement.parameters", "db.query.parameter", "url.query")
+PARAMETER_ATTRIBUTES = ("db.statement.parameters", "db.query.parameter")
 """The prefixes of the attributes that hold a query's values, which may be secrets."""
 
 _bridged: WeakSet[TracerProvider] = WeakSet()
@@ -143,10 +145,9 @@ class _OtelSpanProcessor(SpanProcessor):
             span=span.parent.span_id if span.parent else recorder.NO_PARENT,
             is_sampled=bool(span_context.trace_flags & SAMPLED),
         )
-        attributes = span.attributes or {}
-        fields = {name: recorder.to_field_value(value) for name, value in attributes.items()}
+        fields = _redacted_fields(span)
         node_recorder = recorder.recorders[0]  # The span doesn't say which node it belongs to.
-        ours = node_recorder.received(span.kind.name.lower(), span.name, parent, fields)
+        ours = node_recorder.received(span.kind.name.lower(), _redacted_name(span), parent, fields)
         ours.id = span_context.span_id  # Its children refer to it by this ID.
 
         # OpenTelemetry counts nanoseconds.
@@ -267,8 +268,13 @@ class _LibrarySpanProcessor(SpanProcessor):
         assert span.context and span.start_time and span.end_time
         if f"-{span.context.span_id:016x}-" in recorder.replaced_traceparent.get():
             return  # It encloses one of our adapters, which has recorded the request as a call.
-        fields = _fields_without_parameters(span)
-        ours = outer.trace.recorder.span("client", span.name[: limits.SPAN_NAME_LENGTH], fields)
+        fields = {
+            name: value
+            for name, value in _redacted_fields(span).items()
+            if value != "" and not name.startswith(PARAMETER_ATTRIBUTES)
+        }
+        name = _redacted_name(span)[: limits.SPAN_NAME_LENGTH]
+        ours = outer.trace.recorder.span("client", name, fields)
         ours.id = span.context.span_id  # The server's span names this one as its parent.
         ours.started -= (span.end_time - span.start_time) / 1e9
         if span.status.status_code is StatusCode.ERROR:
@@ -288,14 +294,26 @@ def _record_library_error(span: ReadableSpan, ours: RecordedSpan, fields: dict[s
         ours.fail(exception_type)
 
 
-def _fields_without_parameters(span: ReadableSpan) -> dict[str, Any]:
+def _redacted_fields(span: ReadableSpan) -> dict[str, Any]:
+    """Return a span's attributes, without the query and the tokens of its URL."""
+    attributes = span.attributes or {}
+    route = str(attributes.get("http.route", "")) or None
     fields = {}
-    for name, value in (span.attributes or {}).items():
+    for name, value in attributes.items():
         if name in URL_ATTRIBUTES:
-            fields[name] = recorder.to_field_value(str(value).partition("?")[0])
-        elif value != "" and not name.startswith(PARAMETER_ATTRIBUTES):
+            fields[name] = recorder.to_field_value(redact_request_url(str(value), route))
+        elif name != "url.query":
             fields[name] = recorder.to_field_value(value)
     return fields
+
+
+def _redacted_name(span: ReadableSpan) -> str:
+    """Return a span's name. That of a request without a known route may end with its path."""
+    attributes = span.attributes or {}
+    method, slash, path = span.name.partition(" /")
+    if slash and "http.route" not in attributes and method in HTTPMethod.__members__:
+        return f"{method} {redact_request_url(f'/{path}')}"
+    return span.name
 
 
 _watching = threading.Lock()

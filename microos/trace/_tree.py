@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from microos._base.addresses.urls import HIDDEN_SEGMENT
 from microos._base.telemetry.span import Span, SpanStatus
 from microos._base.telemetry.span_recorder import SERVER
 
@@ -124,7 +125,10 @@ def _superseded(parent: Span, newest_first: Sequence[Span]) -> set[str]:
         if child.kind == "attempt" and child.error and has_response:
             superseded.add(child.id)
         elif child.kind == SERVER:  # HTTP clients retry without recording a span for each attempt.
-            request = child.name, str(child.fields.get("path"))
+            path = str(child.fields.get("path"))
+            if HIDDEN_SEGMENT in path:
+                continue  # The later request may have been for something else.
+            request = child.name, path
             if not child.error:
                 served.add(request)
             elif request in served:

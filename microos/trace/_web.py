@@ -20,10 +20,11 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
+from microos._base.addresses.urls import redact_path
 from microos._base.security.web_request import WebRequest, current_request, serving_request
 from microos._base.telemetry.durations import SERVER_ERROR
 from microos._base.telemetry.log_record import safe_str
-from microos._base.telemetry.span_recorder import PATH_MAX, SERVER, _current, current_recorder
+from microos._base.telemetry.span_recorder import SERVER, _current, current_recorder
 from microos._base.telemetry.trace_context import (
     TRACE_HEADERS,
     RemoteParent,
@@ -110,8 +111,8 @@ class TracedRequest(msgspec.Struct, eq=False):
     _status: int = NO_RESPONSE
 
     def start(self, parent: RemoteParent | None) -> None:
-        fields = {"path": safe_str(self._path[:PATH_MAX])}
-        # The span gets its name when it ends, because the route isn't known yet.
+        # The span gets its name and its path when it ends, because the route isn't known yet.
+        fields = {"path": ""}
         self._span = current_recorder().received(SERVER, "", parent, fields).__enter__()
         self._token = current_request.set(self._request)
 
@@ -133,8 +134,10 @@ class TracedRequest(msgspec.Struct, eq=False):
         method = self._method
         route = route or django_route(self._path)
 
+        path = route if route == self._path else redact_path(self._path, route)
+        span.fields["path"] = path
         if route is None:
-            span.name = safe_str(f"{method} {self._path}")[: limits.SPAN_NAME_LENGTH]
+            span.name = safe_str(f"{method} {path}")[: limits.SPAN_NAME_LENGTH]
         else:
             span.name = f"{method} {route}"
 

@@ -1,7 +1,7 @@
 """No example publishes the cluster's metrics, which anyone who reaches their port can read.
 
-Two things serve them: a node with `--http`, and an application that mounts `create_app()`. Neither
-may listen on all of a machine's addresses, because one of those is often public.
+A node with `--http` must not listen on all of a machine's addresses, because one of those is often
+public.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from tests.support.environments import ROOT, matching
 WILDCARD = r"(?:0\.0\.0\.0|\[::\]|(?<=[ =\"']):(?=[\d:]))"
 
 NODE = re.compile(rf"(?:--http(?![\w-])[\"', =]+(?:\{{\{{.*?)?|HTTP_ADDRESS=){WILDCARD}")
-SERVER = re.compile(rf"(?:--host|--bind|-b|runserver|host=)[\"', =]*{WILDCARD}")
-MOUNT = re.compile(r"(?i)mount\(.*create_app\(")
 DOCKER = re.compile(r"(?:-p|--publish)[ =](?:0\.0\.0\.0:)?(?:\d+:)?7980\b")
 
 IN_CONTAINERS = ["deploy/Dockerfile", "deploy/helm/microos/templates/statefulset.yaml"]
@@ -25,9 +23,7 @@ publishes its ports on loopback, and that the chart admits only Prometheus."""
 
 
 def publishes_metrics(text: str) -> bool:
-    if NODE.search(text) or DOCKER.search(text):
-        return True
-    return bool(MOUNT.search(text) and SERVER.search(text))
+    return bool(NODE.search(text) or DOCKER.search(text))
 
 
 def test_no_example_publishes_the_metrics() -> None:
@@ -45,7 +41,6 @@ def test_no_example_publishes_the_metrics() -> None:
         "microos-node --http {address}:7980",
         "HTTP_ADDRESS={address}:7980",
         "docker run --publish {address}:7980:7980 microos",
-        'app.mount("/microos", create_app())\nuvicorn shop:app --host {address}',
     ],
 )
 def test_only_a_wildcard_address_counts_as_published(example: str) -> None:

@@ -17,6 +17,7 @@ from microos._admin.cluster_view import (
     Period,
     rates_of,
 )
+from microos._admin.masking import protect_secrets, value_type
 from microos._admin.output import if_empty, json_text, table, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
 from microos._admin.registry import GROUPS, AdminCaller, http_operation, operation
@@ -104,7 +105,13 @@ async def tables(node: Node, database: DatabaseName, *, timeout: float) -> list[
     is_traffic=True,
 )
 async def read(
-    node: Node, database: DatabaseName, table: TableName, id: RecordId, *, timeout: float
+    node: Node,
+    database: DatabaseName,
+    table: TableName,
+    id: RecordId,
+    *,
+    timeout: float,
+    caller: AdminCaller,
 ) -> microos.db.Record[Any] | None:
     """Print a record as JSON.
 
@@ -114,7 +121,8 @@ async def read(
     Example:
         microos db read shop orders o-1
     """
-    return await node.db.table(table, database=database).read(id, timeout=timeout)
+    handle = node.db.table(table, value_type(caller), database=database)
+    return await handle.read(id, timeout=timeout)
 
 
 @operation(
@@ -132,6 +140,7 @@ async def search(
     reverse: bool = False,
     limit: Annotated[int, Meta(ge=1)] = 10,
     timeout: float,
+    caller: AdminCaller,
 ) -> AsyncIterator[microos.db.Record[Any]]:
     """Print the records that match all conditions.
 
@@ -148,7 +157,7 @@ async def search(
         microos db search shop orders 'customer__in=["ann", "bob"]'
         microos db search shop orders 'zip="1010"' --order-by total
     """
-    handle = _open_table(node, database, table)
+    handle = _open_table(node, database, table, value_type(caller))
 
     # `limit` may exceed the size of a page. An empty cursor starts at the first record.
     remaining = limit
@@ -199,6 +208,7 @@ async def put(
     ttl: Ttl | None = None,
     if_version: Version | None = None,
     timeout: float,
+    caller: AdminCaller,
 ) -> RecordWritten:
     """Create or replace a record.
 
@@ -211,6 +221,11 @@ async def put(
     Example:
         microos db put shop orders o-1 '{"customer": "ann", "total": 12}'
     """
+    await protect_secrets(
+        caller,
+        value,
+        lambda hint: node.db.table(table, hint, database=database).read(id, timeout=timeout),
+    )
     handle = node.db.table(table, database=database)
     version = await handle.put(id, value, if_version=if_version, ttl=ttl, timeout=timeout)
     return RecordWritten(id, version)
@@ -330,16 +345,22 @@ class RecordPage(Struct):
     "db.page", "GET /databases/{database}/{table}", scope="microos:db:read", resource="db.search"
 )
 async def read_page(
-    node: Node, database: DatabaseName, table: TableName, after: str = "", *, timeout: float
+    node: Node,
+    database: DatabaseName,
+    table: TableName,
+    after: str = "",
+    *,
+    timeout: float,
+    caller: AdminCaller,
 ) -> RecordPage:
     """Return up to 50 records from a table, ordered by ID."""
-    handle = node.db.table(table, database=database)
+    handle = node.db.table(table, value_type(caller), database=database)
     page = await handle.search(limit=PAGE_SIZE, after=after, timeout=timeout)
     return RecordPage(list(page), page.next)
 
 
-def _open_table(node: Node, database: str, table: str) -> Table[Any]:
+def _open_table(node: Node, database: str, table: str, type: Any = Any) -> Table[Any]:
     """Return a handle whose searches find the same records as the application's."""
     from microos.db._table import with_declared_defaults  # The CLI starts without importing trio.
 
-    return with_declared_defaults(node.db.table(table, database=database))
+    return with_declared_defaults(node.db.table(table, type, database=database))

@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 
 import microos.event
 from microos._admin.cluster_view import milliseconds
+from microos._admin.masking import events_for, value_type
 from microos._admin.output import Output, json_text, local_time, project, table
 from microos._admin.parameters import (
     HIDDEN,
@@ -146,6 +147,7 @@ async def subscribe(
     patterns: Annotated[tuple[str, ...], CliSyntax(metavar="PATTERN")],
     *,
     group: Annotated[str, CliSyntax(metavar="NAME")] = "",
+    caller: AdminCaller,
 ) -> AsyncIterator[MessageReceived]:
     """Print transient messages as they are published.
 
@@ -159,7 +161,7 @@ async def subscribe(
         microos subscribe order.placed
         microos subscribe 'order.*' 'payment.**' --json
     """
-    async with node.subscribe(*patterns, group=group) as messages:
+    async with node.subscribe(*patterns, type=value_type(caller), group=group) as messages:
         async for message in messages:
             yield MessageReceived(message.topic, message.value)
 
@@ -236,7 +238,8 @@ async def tail(
         microos event tail 'order.*'
         microos event tail --since 10m --json
     """
-    async with node.events.topic(topic).subscribe(since=since, after=after) as events:
+    handle = node.events.topic(topic, value_type(caller))
+    async with handle.subscribe(since=since, after=after) as events:
         await caller.confirm_start()
         async for event in events:
             if key in ("", event.key):
@@ -280,7 +283,7 @@ async def search(
         microos event search --key o-1
         microos event search order.placed.dlq --reverse
     """
-    events = await node.events.search(
+    events = await events_for(caller).search(
         topic,
         key=key,
         origin=origin,
@@ -360,7 +363,7 @@ def _listed(failure: FailedEvent) -> ListedFailure:
     show=_show_failures,
 )
 async def failing(
-    node: Node, group: GroupName, *, limit: FailureLimit = 100
+    node: Node, group: GroupName, *, limit: FailureLimit = 100, caller: AdminCaller
 ) -> list[ListedFailure]:
     """List the events that a consumer group is retrying.
 
@@ -374,7 +377,7 @@ async def failing(
     Example:
         microos event failing mailer
     """
-    return [_listed(each) for each in await node.events.failing(group, limit=limit)]
+    return [_listed(each) for each in await events_for(caller).failing(group, limit=limit)]
 
 
 @operation(
@@ -384,7 +387,7 @@ async def failing(
     show=_show_failures,
 )
 async def dead_letters(
-    node: Node, group: GroupName, *, limit: FailureLimit = 100
+    node: Node, group: GroupName, *, limit: FailureLimit = 100, caller: AdminCaller
 ) -> list[ListedFailure]:
     """List a consumer group's unresolved dead letters.
 
@@ -397,7 +400,7 @@ async def dead_letters(
     Example:
         microos event dead-letters mailer
     """
-    return [_listed(each) for each in await node.events.dead_letters(group, limit=limit)]
+    return [_listed(each) for each in await events_for(caller).dead_letters(group, limit=limit)]
 
 
 def _show_resolved(outcome: str) -> Callable[[Any, Arguments], Output]:

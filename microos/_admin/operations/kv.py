@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from microos._admin.cluster_view import CallRates, ClusterView, Period, rates_of
+from microos._admin.masking import protect_secrets, value_type
 from microos._admin.output import StderrNotice, json_text, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
@@ -93,7 +94,11 @@ async def list_buckets(node: Node, *, timeout: float) -> list[str]:
     show=lambda item, _: [f"{item['key']} {json_text(item['value'])}"],
 )
 async def scan(
-    node: Node, bucket: BucketName, prefix: Annotated[str, Meta(max_length=limits.KV_KEY_MAX)] = ""
+    node: Node,
+    bucket: BucketName,
+    prefix: Annotated[str, Meta(max_length=limits.KV_KEY_MAX)] = "",
+    *,
+    caller: AdminCaller,
 ) -> AsyncIterator[KeyValue]:
     """Print the keys and values in a bucket, sorted by key.
 
@@ -103,7 +108,7 @@ async def scan(
         microos kv scan carts
         microos kv scan sessions ann: --json
     """
-    async for key, value in node.kv.existing_bucket(bucket).scan(prefix):
+    async for key, value in node.kv.existing_bucket(bucket, value_type(caller)).scan(prefix):
         yield KeyValue(key, value)
 
 
@@ -121,7 +126,13 @@ async def scan(
     is_traffic=True,
 )
 async def get(
-    node: Node, bucket: BucketName, key: Key, *, one: bool = False, timeout: float
+    node: Node,
+    bucket: BucketName,
+    key: Key,
+    *,
+    one: bool = False,
+    timeout: float,
+    caller: AdminCaller,
 ) -> KeyState:
     """Print the value of a key as JSON.
 
@@ -136,20 +147,22 @@ async def get(
     Example:
         microos kv get carts ann
     """
-    handle = node.kv.existing_bucket(bucket)
+    handle = node.kv.existing_bucket(bucket, value_type(caller))
     item = await handle.read(key, consistency="one" if one else "quorum", timeout=timeout)
     return _state(bucket, key, item)
 
 
 @operation("kv.watch", scope="microos:kv:read", show=value_only)
-async def watch(node: Node, bucket: BucketName, key: Key) -> AsyncIterator[KeyState]:
+async def watch(
+    node: Node, bucket: BucketName, key: Key, *, caller: AdminCaller
+) -> AsyncIterator[KeyState]:
     """Print the value of a key each time it changes.
 
     The command prints the current value first, or `null` if the key doesn't exist, and runs until
     it is interrupted. If the value changes quickly, intermediate values may be skipped, but the
     latest one is always printed.
     """
-    async for item in node.kv.existing_bucket(bucket).watch(key):
+    async for item in node.kv.existing_bucket(bucket, value_type(caller)).watch(key):
         yield _state(bucket, key, item)
 
 
@@ -173,6 +186,7 @@ async def put(
     if_version: KeyVersion | None = None,
     one: bool = False,
     timeout: float,
+    caller: AdminCaller,
 ) -> KeyWritten:
     """Set the value of a key.
 
@@ -198,6 +212,9 @@ async def put(
     else:
         expected_version = None  # Write unconditionally.
 
+    await protect_secrets(
+        caller, value, lambda hint: node.kv.existing_bucket(bucket, hint).get(key, timeout=timeout)
+    )
     version = await node.kv.existing_bucket(bucket).put(
         key,
         value,

@@ -32,7 +32,7 @@ from microos._admin.cluster_view import current_members, milliseconds
 from microos._admin.operations import operations
 from microos._admin.parameters import UnixTime
 from microos._admin.registry import AdminCaller, AdminOperation, Arguments
-from microos._admin.web.guard import OWNER, ApiCredential, check_scope
+from microos._admin.web.guard import NO_ACCOUNT, OWNER, ApiCredential, check_scope
 from microos._admin.web.responses import (
     HEADERS,
     MissingNode,
@@ -177,6 +177,11 @@ class HttpCaller(AdminCaller):
         caller.headers = request.headers
         caller.path = request.path
         return caller
+
+    @property
+    def is_application(self) -> bool:
+        has_account = self.token not in (NO_ACCOUNT, OWNER)
+        return has_account and "x-microos-console" not in self.headers
 
     async def authorize(self, operation: AdminOperation, arguments: Arguments) -> Actor:
         scope = operation.required_scope(arguments)

@@ -8,12 +8,30 @@ Threads: any.
 from __future__ import annotations
 
 import re
+from urllib.parse import SplitResult, urlsplit
 
 REDACTED = "REDACTED"
 
+HIDDEN_SEGMENT = "*"
+"""What replaces a segment of a path."""
+
+PATH_MAX = 200
+"""`redact_path` truncates a path to this many characters."""
+
 # Matches end at quotes and backslashes, so that redacting a line of JSON leaves it valid. The
 # patterns are compiled on first use, to keep startup fast.
-_USERINFO = r'://[^\s/"\\]+@'
+_USERINFO = (
+    r"://(?!USER:PASSWORD@)"  # Our own messages explain the syntax like this.
+    r'(?:[^\s/"\\]+'
+    r'|[^\s/"\\:[]{0,256}:(?!\d+/)[^\s"\\]{1,256})@'  # A password with an unescaped slash.
+)
+_URL_OR_REQUEST = (
+    r"(https?://[^\s/\"'\\]*"
+    r"|(?:GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS|WebSocket) "  # Access logs.
+    r"|(?:with url|Not Found|Forbidden|Bad Request|Server Error): )"  # urllib3 and Django.
+    r"""(/[^\s?#"'\\]*)"""
+)
+_TOKEN = r"/(?=[^/]*[A-Z\d])[\w.~:=%+-]{16,}"
 _SECRET_PARAMETER = (
     r"(?i)([?&#;](?=[\w.-]{0,40}(?:pass|pwd|secret|token|key|sig|auth|credential|code|jwt|session))"
     r"""[\w.-]{1,60}=)(?:[^\s&#"'\\]|'(?=\w))+"""
@@ -21,16 +39,57 @@ _SECRET_PARAMETER = (
 
 
 def redact_urls(text: str) -> str:
-    """Redact the userinfo and secret query parameters of all URLs and request paths in `text`."""
-    if "://" in text:
+    """Redact what looks secret in all URLs and request paths in `text`, and keep the rest."""
+    has_url = "://" in text
+    if has_url:
         text = re.sub(_USERINFO, f"://{REDACTED}@", text)
+    if has_url or " /" in text:
+        text = _without_tokens(text)
     if "?" in text or "#" in text:
         text = re.sub(_SECRET_PARAMETER, rf"\1{REDACTED}", text)
     return text
 
 
+def _without_tokens(text: str) -> str:
+    def redact(match: re.Match[str]) -> str:
+        return match[1] + re.sub(_TOKEN, f"/{HIDDEN_SEGMENT}", match[2])
+
+    return re.sub(_URL_OR_REQUEST, redact, text)
+
+
+def redact_path(path: str, route: str | None = None) -> str:
+    """Return the path of a request, with only the segments that can't be a token.
+
+    A reset link or a webhook has its secret in the path, and even a short one, so we keep only the
+    fixed parts of the route, and numbers below 1000. Without a route, we take the first word for
+    its fixed part, along with a prefix such as `/api/v1`.
+
+    Args:
+        route: The template that matched the path, such as `/orders/{id}`.
+    """
+    segments = path[:PATH_MAX].split("/")
+    if route is not None:
+        fixed = route.replace("^", "").replace("$", "").split("/")  # Django's may be a regex.
+    else:
+        start = re.match(r"(?:/(?:api|v\d{1,3})(?=/))*/[a-z][a-z_.-]{0,15}(?![^/;])", path)
+        fixed = start[0].split("/") if start else []
+    shown = []
+    for segment in segments:
+        name = segment.partition(";")[0]  # A session ID may follow.
+        is_safe = not name or name in fixed or (len(name) <= 3 and name.isdecimal())
+        shown.append(name if is_safe else HIDDEN_SEGMENT)
+    return "/".join(shown)
+
+
+def redact_request_url(url: str, route: str | None = None) -> str:
+    """Apply `redact_path` to the URL or the target of a request, and drop its query."""
+    match = re.match(r"(\w+://[^/?#]*|)([^?#]*)", url)
+    assert match is not None
+    return redact_urls(match[1]) + redact_path(match[2], route)
+
+
 def redact_url(url: str) -> str:
-    """Redact the userinfo and the entire query of one URL, which may be malformed."""
+    """Redact the userinfo, the tokens and the entire query of one URL, which may be malformed."""
     head, at, tail = url.rpartition("@")
     if at:
         match = re.match(r"[\w+.-]+://", head)
@@ -40,8 +99,18 @@ def redact_url(url: str) -> str:
         # latter case, what follows it is secret too.
         if "?" not in head:
             url += f"@{tail}"
-    base, mark, _ = url.partition("?")
+    base, mark, _ = _without_tokens(url).partition("?")
     return f"{base}?{REDACTED}" if mark else base
+
+
+def split_url(url: str) -> SplitResult:
+    """Like `urlsplit`, whose errors quote a password with brackets or certain Unicode in it."""
+    try:
+        return urlsplit(url)
+    except ValueError:
+        raise ValueError(
+            f"invalid URL {redact_url(url)!r}; percent-encode its special characters"
+        ) from None
 
 
 def engine_kind(url: str) -> str:

@@ -9,8 +9,9 @@ from numbers import Real
 def require_str(argument: str, value: object) -> None:
     """Raise a `TypeError` that names the argument if `value` is not a string."""
     if not isinstance(value, str):
+        shown = f" {value!r}" if isinstance(value, Real) else ""  # Bytes may be a password.
         raise TypeError(
-            f"{argument} must be a str, got {type(value).__name__} {value!r}; convert it with str()"
+            f"{argument} must be a str, got {type(value).__name__}{shown}; convert it to a string"
         )
 
 

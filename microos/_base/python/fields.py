@@ -24,13 +24,14 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
+from microos._base.addresses.urls import redact_url
 from microos._base.timing.duration import duration_seconds
 
 SECRET = msgspec.Meta(extra={"secret": True})
 """Marks a field whose value never appears in messages or printed settings."""
 
 URL = msgspec.Meta(extra={"url": True})
-"""Marks a URL, which is treated as a secret if it has userinfo or a query."""
+"""Marks a URL, which is treated as a secret if it has userinfo, a token or a query."""
 
 DURATION = msgspec.Meta(extra={"duration": True})
 """Marks a field in seconds, which also accepts a string with a unit, such as `500ms`."""
@@ -217,7 +218,7 @@ def is_secret(kind: Any, value: object = "") -> bool:
     marks = get_args(kind)[1:] if get_origin(kind) is Annotated else ()
     if SECRET in marks:
         return True
-    return URL in marks and ("@" in str(value) or "?" in str(value))
+    return URL in marks and redact_url(str(value)) != str(value)
 
 
 def _is_duration(kind: Any) -> bool:

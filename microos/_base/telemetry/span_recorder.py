@@ -80,9 +80,6 @@ NON_REQUEST_KINDS = {INTERNAL, "commit"}
 SERVER = "server"
 """The span kind for incoming HTTP requests (`trace/_web.py`)."""
 
-PATH_MAX = 200
-"""A span's `path` field is truncated to this many characters."""
-
 BURST = 10
 """The burst size of the token bucket that limits retained traces to `trace.rate` per second."""
 

@@ -20,13 +20,25 @@ from microos._base.values.errors import SUPPORTED, InvalidValueError, Substitute
 from microos._base.values.literals import TUPLE_HEADER, encode_literal
 from microos._base.values.msgspec_schemas import MsgspecSchemaWriter
 from microos._base.values.schemas import Schema, SharedDefinitions, in_stable_order
-from microos._base.values.secrets import UNKNOWN_SECRET, SecretFinder
+from microos._base.values.secrets import (
+    MARKER_STARTS,
+    MASK,
+    UNKNOWN_SECRET,
+    Masked,
+    SecretFinder,
+    add_marker,
+    embeds_marker,
+    inherit_marker,
+    mask,
+    split_marker,
+    without_marker,
+)
 from microos._base.values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of
 from microos._base.values.skeleton import Skeleton, exceeds, skeleton_of
 from microos._base.values.tags import MARKER, UNSET, has_only_unset_tags, resolve_tags
 from microos._base.values.unknown_fields import UnknownFields
 from microos._base.values.unset import validate_models
-from microos._base.values.writer import Format, ValueWriter, differences, has_post_init
+from microos._base.values.writer import Format, ValueWriter, differences, has_post_init, sightings
 from microos.errors import MicroosError
 
 T = TypeVar("T")
@@ -140,7 +152,7 @@ def storage_codec_of(hint: Any, where: str) -> Codec[Any]:
 
 @lru_cache(1024)
 def _cached_codec(hint: Any, spelling: str | None) -> Codec[Any]:
-    return Codec(hint)
+    return _MaskingCodec(Any) if hint is Masked else Codec(hint)
 
 
 class Codec(Generic[T]):
@@ -228,6 +240,15 @@ class Codec(Generic[T]):
             return self._round_trip(value, format).data
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
+
+    def encode_marked(self, value: T, where: str, format: Format = "msgpack") -> bytes:
+        """Like `encode`, but add a secret marker if necessary. Read it with `decode_marked`."""
+        latest_sighting = sightings.latest
+        data = self.encode(value, where, format)
+        if sightings.latest is latest_sighting and not self.declares_secrets:
+            return data
+        secrets = self.secrets_in(value.value if isinstance(value, EncodedValue) else value)
+        return add_marker(data, secrets, format) if secrets else data
 
     def encode_argument(self, value: Any, where: str, format: Format = "msgpack") -> bytes:
         """Encode a call argument, leaving its validation to the callee.
@@ -424,6 +445,12 @@ class Codec(Generic[T]):
 
         return self.convert(plain, format, has_tags=has_tags)
 
+    def decode_marked(self, stored: bytes, format: Format = "msgpack") -> T:
+        """Like `decode`, for a value that may have a secret marker."""
+        if stored.startswith(MARKER_STARTS):  # This test saves most values three calls.
+            stored = without_marker(stored)
+        return self.decode(stored, format)
+
     def convert(
         self, plain: Any, format: Format, *, has_tags: bool = True, strict: bool = True
     ) -> T:
@@ -472,7 +499,7 @@ class Codec(Generic[T]):
         return skeleton_of(self.shape)
 
     def unknown_fields(
-        self, data: Any, decoded: T, format: Format = "msgpack"
+        self, data: bytes, decoded: T, format: Format = "msgpack"
     ) -> UnknownFields | None:
         """Return the fields that decoding `data` to `decoded` has skipped, if there are any.
 
@@ -480,7 +507,7 @@ class Codec(Generic[T]):
         """
         if not self.skeleton:
             return None
-        stored = _parse(data, format)
+        stored = _parse(without_marker(data), format)
         if not exceeds(stored, self.skeleton):
             return None
         try:
@@ -493,9 +520,10 @@ class Codec(Generic[T]):
         return unknown or None
 
     def add_unknown_fields(
-        self, unknown: UnknownFields, value: T, data: bytes, format: Format = "msgpack"
+        self, unknown: UnknownFields, value: T, encoded: bytes, format: Format = "msgpack"
     ) -> bytes:
-        """Return `data`, which is what `encode` made of `value`, with the unknown fields added."""
+        """Return the encoding of `value`, which may be marked, with the unknown fields added."""
+        data = without_marker(encoded)
         # The records in `value` must correspond to those in `data`, which they don't if validation
         # has converted or reordered them.
         try:
@@ -508,7 +536,7 @@ class Codec(Generic[T]):
 
         plain = _parse(data, format)
         unknown.add_to(value, plain, self._comparison_with(plain, format))
-        return _PACK[format](plain)
+        return inherit_marker(_PACK[format](plain), encoded, format)
 
     def _comparison_with(self, plain: Any, format: Format) -> Callable[[], bool]:
         """Return a test of whether `plain` still reads the same, after undeclared keys change."""
@@ -538,6 +566,18 @@ class Codec(Generic[T]):
             builtin_types=(bytes,) if format == "msgpack" else (),
             dec_hook=_decode_custom,
         )
+
+
+class _MaskingCodec(Codec[Any]):
+    """The codec of the type `Masked`."""
+
+    def decode_marked(self, stored: bytes, format: Format = "msgpack") -> Any:
+        digests, data = split_marker(stored)
+        value = self.decode(data, format)
+        try:
+            return MASK if embeds_marker(value) else mask(value, digests)
+        except RecursionError:
+            return MASK
 
 
 def _has_more_fields(sent: Any, kept: Any) -> bool:
@@ -656,7 +696,10 @@ def _primitive_base(cls: Any) -> Any:
 def _write_model(model: Any, format: Format) -> Any:
     """Convert a record that has no declared type to plain data, with its own class's codec."""
     try:
-        data = codec_of(type(model), "a value").encode_argument(model, "", format)
+        codec = codec_of(type(model), "a value")
+        if codec.declares_secrets:  # Its serializers may unwrap them before a writer sees them.
+            sightings.latest = object()
+        data = codec.encode_argument(model, "", format)
     except TypeError as error:
         # Unwrap the error, because the codec of the enclosing value will wrap it again.
         if isinstance(error.__cause__, InvalidValueError):

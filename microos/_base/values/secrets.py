@@ -4,6 +4,9 @@ A `SecretStr` is encoded as an ordinary string. Whoever stores one can add a *se
 lists the digests of the scalars to mask, and leaves the value's own encoding as it is:
 
     {"$microos.secrets": [DIGESTS, VALUE]}
+    {"$microos.secrets": [DIGESTS], "user": "ann", "password": "tulip"}
+
+The second form is for JSON objects, whose fields databases and other applications look up.
 
 This keeps secrets off screens. It doesn't protect them from anyone who can read the stored bytes.
 
@@ -29,7 +32,7 @@ from microos._base.values.shapes import (
     members_of,
     shape_of_value,
 )
-from microos._base.values.tags import tag
+from microos._base.values.tags import PREFIX, resolve_tags, tag
 from microos._base.values.writer import Format, ValueWriter
 
 MASK = "**********"
@@ -45,8 +48,18 @@ MASK_ALL: Final = None
 UNKNOWN_SECRET = object()
 """Stands for secrets that may have been missed. No value contains it, so it leads to `MASK_ALL`."""
 
+NO_SECRETS: Final[frozenset[int]] = frozenset()
+
+_KEY = PREFIX + "secrets"
 _MARKER_START = encode(tag("secrets", msgspec.Raw(b"")))
+_JSON_MARKER_START = f'{{"{_KEY}":'.encode()
+MARKER_STARTS = (_MARKER_START, _JSON_MARKER_START)
+
 _decode_marker = msgspec.msgpack.Decoder(tuple[SecretDigests, msgspec.Raw]).decode
+
+
+class Masked:
+    """Declare this type to read values without their types, and with their secrets masked."""
 
 
 class SecretFinder(ValueWriter):
@@ -97,27 +110,67 @@ class SecretFinder(ValueWriter):
             self._extra_fields(value)
 
 
-def add_marker(data: bytes, secrets: Sequence[Any]) -> bytes:
-    """Mark some MessagePack with the secrets that went into it."""
+def add_marker(data: bytes, secrets: Sequence[Any], format: Format = "msgpack") -> bytes:
+    """Mark an encoded value with the secrets that went into it."""
     digests = {_digest(secret) for secret in secrets}
-    present = {_digest(scalar) for scalar in _scalars(msgspec.msgpack.decode(data))}
     # A secret that has changed its form, as in a serializer, could be anywhere.
-    is_precise = digests <= present and len(digests) <= DIGESTS_MAX
-    return _MARKER_START + encode([sorted(digests) if is_precise else MASK_ALL, msgspec.Raw(data)])
+    is_precise = digests <= _digests_in(data, format)
+    return _marked(data, frozenset(digests) if is_precise else MASK_ALL, format)
+
+
+def inherit_marker(stored: bytes, previous: bytes, format: Format = "msgpack") -> bytes:
+    """Keep masking the secrets that an update has taken over from the previous value.
+
+    Whoever updates a value may not know that they are secret, for lack of the type or the field.
+    """
+    if not has_marker(previous):
+        return stored
+    inherited, _ = split_marker(previous)
+    own, data = split_marker(stored)
+    if inherited is MASK_ALL or own is MASK_ALL:
+        return _marked(data, MASK_ALL, format)
+    digests = own | (inherited & _digests_in(data, format))
+    return _marked(data, digests, format) if digests else data
+
+
+def _marked(data: bytes, digests: SecretDigests, format: Format) -> bytes:
+    listed = MASK_ALL if digests is MASK_ALL or len(digests) > DIGESTS_MAX else sorted(digests)
+    if format != "json":
+        return _MARKER_START + encode([listed, msgspec.Raw(data)])
+    if data.startswith(b'{"'):
+        return _JSON_MARKER_START + msgspec.json.encode([listed]) + b"," + data[1:]
+    return msgspec.json.encode({_KEY: [listed, msgspec.Raw(data)]})
 
 
 def has_marker(stored: bytes) -> bool:
-    return stored.startswith(_MARKER_START)
+    return stored.startswith(MARKER_STARTS)
+
+
+def embeds_marker(value: Any) -> bool:
+    """Return whether a value is bytes that wrap a marked value, as a cached result is."""
+    return type(value) is bytes and _MARKER_START in value
 
 
 def split_marker(stored: bytes) -> tuple[SecretDigests, bytes]:
     """Return what to mask, and the value's own encoding."""
     if not has_marker(stored):
-        return frozenset(), stored
+        return NO_SECRETS, stored
     try:
+        if stored.startswith(_JSON_MARKER_START):
+            return _split_json(stored)
         digests, data = _decode_marker(stored[len(_MARKER_START) :])
     except DECODE_ERRORS:
         return MASK_ALL, stored  # Decoding this as the value will report it.
+    return digests, bytes(data)
+
+
+def _split_json(stored: bytes) -> tuple[SecretDigests, bytes]:
+    fields = msgspec.json.decode(stored, type=dict[str, msgspec.Raw])
+    marker = fields.pop(_KEY)
+    if fields:
+        (digests,) = msgspec.json.decode(marker, type=tuple[SecretDigests])
+        return digests, msgspec.json.encode(fields)
+    digests, data = msgspec.json.decode(marker, type=tuple[SecretDigests, msgspec.Raw])
     return digests, bytes(data)
 
 
@@ -139,13 +192,25 @@ def mask(value: Any, digests: SecretDigests) -> Any:
     return MASK if _digest(value) in digests else value
 
 
+def contains_mask(plain: Any) -> bool:
+    return MASK in _scalars(plain)
+
+
+def _digests_in(data: bytes, format: Format) -> set[int]:
+    if format == "json":  # It has no bytes, except in a tag.
+        plain = resolve_tags(msgspec.json.decode(data))
+    else:
+        plain = msgspec.msgpack.decode(data)
+    return {_digest(scalar) for scalar in _scalars(plain)}
+
+
 def _scalars(plain: Any) -> Iterator[Any]:
     pending = [plain]
     while pending:
         part = pending.pop()
         if isinstance(part, dict):
             pending += [*part.keys(), *part.values()]
-        elif isinstance(part, list):
+        elif isinstance(part, list | tuple | set | frozenset):
             pending += part
         else:
             yield part

@@ -47,6 +47,21 @@ COLUMN_MIN = 6
 _MISSING: Any = object()
 
 
+class SecretSightings:
+    """Tells whoever encodes a value whether it is worth searching for secrets.
+
+    An untyped value may have a secret anywhere, but few do, and a search costs as much as the
+    encoding. So the writers, which all threads share, replace `latest` whenever they come across
+    something that may be a secret. If it is still the same object afterward, there was none. A
+    sighting in another thread only causes a needless search.
+    """
+
+    latest = object()
+
+
+sightings = SecretSightings()
+
+
 class ValueWriter:
     """Converts values to plain data, without validating them.
 
@@ -365,7 +380,11 @@ class ValueWriter:
 
     def _custom(self, value: Any, shape: Shape, is_ambiguous: bool) -> Any:
         if hasattr(value, "get_secret_value"):
+            sightings.latest = object()
             return self.write(value.get_secret_value(), ANY)
+        # Validation may make it a secret, or its serializer may unwrap one that is inside it.
+        if is_secret_type(shape.cls) or shape_of_value(value).kind not in ("scalar", "custom"):
+            sightings.latest = object()
         if isinstance(value, PRIMITIVES) and not isinstance(value, shape.cls):
             return self.write(value, ANY)  # Raw input, such as a str for an HttpUrl.
         try:
@@ -382,6 +401,7 @@ class ValueWriter:
             if all(type(key) is str for key in value):
                 return _escape_keys({key: self._write_dumped(item) for key, item in value.items()})
         elif hasattr(value, "get_secret_value"):
+            sightings.latest = object()
             value = value.get_secret_value()
         elif isinstance(value, list):
             return [self._write_dumped(item) for item in value]

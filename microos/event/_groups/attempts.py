@@ -28,6 +28,7 @@ from microos._base.failures.exceptions import (
 from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import safe_str
 from microos._base.telemetry.span import EVENT_ID
+from microos._base.values.secrets import without_marker
 from microos._kernel.calls.incoming import NO_METADATA, IncomingCall
 from microos._kernel.consensus.sessions.session import NodeSession
 from microos._kernel.execution.batches import BatchJob, BatchRunnerFactory
@@ -165,7 +166,7 @@ class Attempt(BatchJob):
             if is_json:
                 value = _raw_json(record.data)
             else:
-                value = msgspec.Raw(packed_value(record, subscriber.value_type))
+                value = msgspec.Raw(without_marker(packed_value(record, subscriber.value_type)))
         except (ValueError, RecursionError) as error:
             self._fail_undecodable(error)
 

@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
+from typing import Any
 
 import msgspec
 
@@ -23,7 +24,7 @@ from microos._base import limits
 from microos._base.failures.exceptions import MultiStepChange
 from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
-from microos._base.values import UNTYPED
+from microos._base.values import Codec
 from microos._kernel.kernel import Kernel
 from microos.errors import ConflictError, MicroosError, RejectedError
 from microos.event._groups.commands import (
@@ -118,13 +119,13 @@ class _FoundFailure(msgspec.Struct, frozen=True):
             return self  # The reported position doesn't hold a dead letter of this group.
         return msgspec.structs.replace(self, stored=stored)
 
-    def decode(self) -> FailedEvent:
+    def decode(self, codec: Codec[Any]) -> FailedEvent:
         """Return the failure as the application sees it, with its event if that is available."""
         id = f"{self.position:x}"
         if self.stored is None:
             return FailedEvent(id, self.topic, self.attempts, self.error, self.time)
 
-        event = decode_event(self.stored, UNTYPED)
+        event = decode_event(self.stored, codec)
         if self.is_dead:  # A dead letter describes the failure itself.
             attempts = _parse_attempts(event.metadata.get(FAILED_ATTEMPTS, ""))
             error = event.metadata.get(FAILED_REASON, "")
@@ -280,7 +281,9 @@ class EventFailures:
 
     # Listing.
 
-    async def find(self, group: str, limit: int, *, is_dead: bool) -> list[FailedEvent]:
+    async def find(
+        self, group: str, limit: int, codec: Codec[Any], *, is_dead: bool
+    ) -> list[FailedEvent]:
         """See `Events.failing` and `Events.dead_letters`."""
         require_str("group", group)
         require_count("limit", limit)
@@ -302,7 +305,7 @@ class EventFailures:
                 visible.append(failure)
                 if failure.stored is not None:
                     size += len(failure.stored.record)
-        return [each.decode() for each in visible]
+        return [each.decode(codec) for each in visible]
 
     def _require_group(self, name: str) -> tuple[str, ...]:
         """Return the topic patterns of a group that exists and that the caller may read."""

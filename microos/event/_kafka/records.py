@@ -36,6 +36,7 @@ from microos._base.telemetry.trace_context import (
     pack_headers,
     unpack_headers,
 )
+from microos._base.values.secrets import has_marker, without_marker
 from microos._base.values.tags import MARKER, UNSET, is_tag
 from microos.event._record import (
     BROKER_POSITIONS,
@@ -148,9 +149,9 @@ def to_kafka(record: EventRecord, cluster: str) -> tuple[bytes, list[tuple[str, 
 def _render(packed: bytes) -> tuple[bytes, str, bool]:
     """Return a value for other consumers, its media type, and whether `_pack` can restore it."""
     try:
-        plain = msgspec.msgpack.decode(packed)
+        plain = msgspec.msgpack.decode(without_marker(packed))
         if type(plain) is bytes:
-            return plain, BINARY, True
+            return plain, BINARY, not has_marker(packed)
         value = msgspec.json.encode(_without_tags(plain) if MARKER in packed else plain)
         is_lossless = _pack(value, JSON) == packed
         # JSON can be six times as large as MessagePack, and base64 adds a third to the exact copy.
@@ -158,7 +159,7 @@ def _render(packed: bytes) -> tuple[bytes, str, bool]:
             return value, JSON, is_lossless
     except (*DECODE_ERRORS, *ENCODE_ERRORS):
         pass
-    return packed, "application/vnd.msgpack", False
+    return without_marker(packed), "application/vnd.msgpack", False
 
 
 def _pack(value: bytes, content_type: str) -> bytes:

@@ -36,6 +36,7 @@ from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span_recorder import is_in_trace
 from microos._base.types import NodeId
 from microos._base.values import Codec, InvalidValueError, codec_of
+from microos._base.values.secrets import without_marker
 from microos._kernel.calls.incoming import NO_METADATA, Handler, IncomingCall
 from microos._kernel.calls.peer import DeferredResponder
 from microos._kernel.execution.batches import BatchRunnerFactory, NodeBatchRunner
@@ -320,7 +321,7 @@ class MessageBus:
         listener = self._listeners.get(name)
         if listener is not None and listener.topic == envelope.topic:
             try:
-                listener.receive(bytes(envelope.value))
+                listener.receive(without_marker(bytes(envelope.value)))
             except RemoteProtocolError as error:
                 self.log_failure(envelope, str(error))
             return True
@@ -399,7 +400,7 @@ class MessageBus:
         """
         name = envelope.subscription
         # The value is already encoded, so prefix an array header instead of encoding it again.
-        value = bytes(envelope.value)
+        value = without_marker(bytes(envelope.value))
         if subscriber.takes_topic:
             arguments = _ARRAY_OF_TWO + value + encode(envelope.topic)
         else:
@@ -642,7 +643,7 @@ class MessageReader(ClosableIterator[Message[T]]):
         while True:
             envelope = await in_node(self._next())
             try:
-                return Message(envelope.topic, self._codec.decode(envelope.value))
+                return Message(envelope.topic, self._codec.decode_marked(bytes(envelope.value)))
             except (InvalidValueError, MicroosError) as error:
                 reason = f"the message is not of type {type_name(self._codec.hint)}: {error}"
                 in_node_now(partial(self._messages.log_failure, envelope, reason))

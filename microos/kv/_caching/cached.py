@@ -379,12 +379,12 @@ class _CachedResults:
         return storage_codec_of(hints_of(annotated)["return"], self.name)
 
     def encode(self, result: Any) -> bytes:
-        return self._tag + self.codec.encode(result, self.name)
+        return self._tag + self.codec.encode_marked(result, self.name)
 
     def decode(self, stored: bytes) -> Any:
         if not stored.startswith(self._tag):
             raise ValueError(f"this result of {self.name} was computed by other code")
-        return self.codec.decode(stored[len(self._tag) :])
+        return self.codec.decode_marked(stored[len(self._tag) :])
 
     def cache_of(self, node: _CachingNode) -> ResultCache:
         front_ends_of(node).portal.check_process()

@@ -232,7 +232,7 @@ class FakeKv:
         self.buckets: dict[str, FakeBucket] = {}
         self.force_removed: list[str] = []
 
-    def existing_bucket(self, name: str) -> FakeBucket:
+    def existing_bucket(self, name: str, type: Any = Any) -> FakeBucket:
         if not name:
             raise ValueError("a bucket has a name")
         return self.buckets.setdefault(name, FakeBucket())
@@ -439,7 +439,7 @@ class FakeNode:
 
     @asynccontextmanager
     async def subscribe(
-        self, *patterns: str, group: str = ""
+        self, *patterns: str, type: Any = Any, group: str = ""
     ) -> AsyncIterator[AsyncIterator[Message[Any]]]:
         """Receive one message with bytes and a time."""
 

@@ -56,23 +56,16 @@ def test_invalid_usage_exits_with_2_and_names_the_argument(
         (["call", "orders.greet", "1"], "ARGUMENT 2"),
     ],
 )
-@pytest.mark.parametrize(
-    ("value", "quoted"),
-    [
-        ("hello", "'\"hello\"'"),
-        ('{"a": 1', '\'"{\\"a\\": 1"\''),
-        ("NaN", "'\"NaN\"'"),
-        ("x" * 1000, "it in double quotes"),
-    ],
-)
-def test_a_value_that_is_not_json_is_rejected_unless_text_is_given(
-    arguments: list[str], name: str, value: str, quoted: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("value", ["tulip-7", '{"a": 1', "NaN", "x" * 1000])
+def test_a_value_that_is_not_json_is_rejected_without_being_quoted(
+    arguments: list[str], name: str, value: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run([*arguments, value]) == 2
 
     error = capsys.readouterr().err
-    assert f"{name} is not valid JSON: {value[:60]}" in error
-    assert f"write {quoted} or add --text" in error
+    assert f"{name} is not valid JSON" in error
+    assert "add --text" in error
+    assert value[:7] not in error
     assert len(error) < 400
 
 

@@ -23,6 +23,7 @@ from microos import blocking
 from microos._base.limits import KEY_SIZE
 from microos._base.security.keyring import format_key
 from microos.http import create_app
+from microos.http._application import build_app
 from tests.support.processes import CLUSTER, TIMEOUT, Processes, eventually, free_port
 from tests.support.servers.programs import program
 from tests.support.urls import open_url
@@ -159,11 +160,16 @@ def test_a_scrape_needs_a_token_once_the_policy_is_enforced() -> None:
     settings = microos.Settings.local(secret=format_key(b"k" * KEY_SIZE))
     with blocking.open(settings=settings) as node:
         node.wait_ready()
-        client, tokens = TestClient(create_app(node)), {}
+        client, tokens = TestClient(build_app(node, is_private=True)), {}
         for name, scope in (("root", "admin"), ("prometheus", "metrics:read"), ("ci", "log:read")):
             secret = node.auth.accounts.create(name, scopes=[f"microos:{scope}"])
             tokens[name] = {"Authorization": f"Bearer {node.auth.issue(name, secret).access_token}"}
         assert "microos_instance_up" in client.get("/metrics/cluster").text
+        mounted = TestClient(create_app(node))  # It needs a token whatever the policy says.
+        for path in ("/metrics", "/metrics/cluster"):
+            senders = ({}, tokens["ci"], tokens["prometheus"])
+            statuses = [mounted.get(path, headers=each).status_code for each in senders]
+            assert statuses == [401, 403, 200]
 
         node.auth.policy.set_mode("enforce")
 

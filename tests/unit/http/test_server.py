@@ -174,8 +174,7 @@ def test_the_application_can_be_mounted_and_shows_all_metrics() -> None:
     metrics.Counter("books_sold", "Books sold.").inc(3)
     app = FastAPI()
     app.mount("/microos", create_app())
-    client = TestClient(app)
-    assert "books_sold_total 3" in client.get("/microos/metrics").text
+    client = TestClient(app, "http://127.0.0.1", client=("127.0.0.1", 50000))
     assert client.get("/microos/health/live").status_code == 503
 
     with blocking.open(shop, settings=microos.Settings.local()) as node:
@@ -185,8 +184,11 @@ def test_the_application_can_be_mounted_and_shows_all_metrics() -> None:
             node.call(price, "")
         node.kv.bucket("carts", int).put("ann", 1)
         assert client.get("/microos/health/ready").json()["status"] == "pass"
-        text = client.get("/microos/metrics").text
+        for path in ("/microos/metrics", "/microos/metrics/cluster"):
+            assert client.get(path).status_code == 401
+        text = client.get("/microos/metrics", auth=("", node.http_token)).text
 
+    assert "books_sold_total 3" in text
     found = {
         (sample.name, *sample.labels.values()): sample.value
         for family in text_string_to_metric_families(text)

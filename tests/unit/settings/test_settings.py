@@ -184,7 +184,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
 
     assert caught.value.errors == (
         f"nmae ({file}): no such setting; did you mean name?",
-        f"raft ({file}): expected a section [raft], got 1",
+        f"raft ({file}): expected a section [raft], got a single value",
         f"gossip.probe_interval ({file}): expected a number > 0, got 'often'",
         "raft.voters (MICROOS_RAFT__VOTERS): expected an integer, got 'x'",
         "bootstrap (argument): expected one of seeds, solo, join, got 'maybe'",

@@ -63,7 +63,7 @@ def work(url: str) -> str:
     requests.get(f"{url}/200?token=secret", timeout=PATIENCE)
     httpx.get(f"{url}/404?token=secret", timeout=PATIENCE, verify=False)
     with suppress(requests.ConnectionError):
-        requests.get("http://127.0.0.1:9/refused?token=secret", timeout=PATIENCE)
+        requests.get("http://127.0.0.1:9/refused/secret?token=secret", timeout=PATIENCE)
     return microos.trace.headers()["traceparent"].split("-")[1]
 
 

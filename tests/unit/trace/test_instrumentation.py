@@ -24,6 +24,7 @@ def check_application(folder: Path, queries: list[str], **variables: str) -> Non
         **os.environ,
         **variables,
         "PORT": str(port),
+        "MICROOS_KV__REQUIRE_DATA_DIR": "false",
         "MICROOS_TRACE__INSTRUMENT": "true",
         "MICROOS_TRACE__SAMPLE": "0",
         "MICROOS_TRACE__OTLP": f"http://127.0.0.1:{port}/v1/traces",
@@ -50,7 +51,7 @@ def check_application(folder: Path, queries: list[str], **variables: str) -> Non
         ] == [
             ("200", None, None),
             ("404", "status 404", True),
-            ("refused", "ConnectionError", None),
+            ("*", "ConnectionError", None),
         ], name
         if not name.startswith("own"):
             sent += [f"00-{span['trace']}-{span['id']}-00" for span in requests[:2]]

@@ -64,6 +64,25 @@ def test_requests_to_fastapi_are_spans(recorder: SpanRecorder) -> None:
     ]
 
 
+@pytest.mark.parametrize("token", ["hunter2-correct-horse", "482913", "tulip"])
+def test_a_trace_keeps_no_token_from_a_path(recorder: SpanRecorder, token: str) -> None:
+    fastapi, flask = FastAPI(), Flask("shop")
+    fastapi.add_middleware(AsgiTracingMiddleware)
+    fastapi.get("/reset/{token}/confirm")(lambda token: "")
+    flask.wsgi_app = WsgiTracingMiddleware(flask.wsgi_app)  # type: ignore[method-assign, assignment]
+    flask.get("/<token>")(lambda token: "")
+
+    TestClient(fastapi).get(f"/reset/{token}/confirm", headers=PARENT)
+    TestClient(fastapi).get(f"/api/v2/missing/{token}", headers=PARENT)
+    flask.test_client().get(f"/{token}", headers=PARENT)
+
+    assert [(name, fields["path"]) for name, _, fields in recorded(recorder)] == [
+        ("GET /reset/{token}/confirm", "/reset/*/confirm"),
+        ("GET /api/v2/missing/*", "/api/v2/missing/*"),
+        ("GET /<token>", "/*"),
+    ]
+
+
 def test_internal_requests_are_not_listed(recorder: SpanRecorder) -> None:
     app = FastAPI()
     app.add_middleware(AsgiTracingMiddleware)

@@ -194,8 +194,9 @@ def test_cross_site_requests_cannot_make_changes_with_an_account(
     assert ask(app, headers, path="/api/v1/calls/shop.price", method="POST")[0] == status
 
 
-def test_without_a_token_only_health_and_metrics_are_served() -> None:
+def test_without_a_token_neither_the_api_nor_the_metrics_are_served() -> None:
     assert ask(mounted(""), {"authorization": "Bearer "})[0] == 401
     assert ask(mounted(""), basic("microos:"))[0] == 401
     open_to_all = {"host": "shop.example", "authorization": "", "x-forwarded-for": "10.0.0.9"}
-    assert ask(mounted(), open_to_all, path="/microos/metrics", client=REMOTE)[0] == 200
+    for path in ("/microos/metrics", "/microos/metrics/cluster"):
+        assert ask(mounted(), open_to_all, path=path, client=REMOTE)[0] in (401, 403)

@@ -10,7 +10,7 @@ import pytest
 
 from microos import Service, Settings
 from microos._base.addresses.url_request import request_for
-from microos._base.addresses.urls import redact_url, redact_urls
+from microos._base.addresses.urls import redact_request_url, redact_url, redact_urls
 from microos._base.telemetry.log_record import record
 from microos._base.telemetry.span_recorder import to_field_value
 from microos.config._sources import UrlReader
@@ -108,3 +108,31 @@ def test_logs_and_spans_do_not_contain_credentials() -> None:
     for output in outputs:
         assert "https://REDACTED@h/a" in str(output)
         assert "hunter2" not in str(output)
+
+
+@pytest.mark.parametrize(
+    ("text", "redacted"),
+    [
+        ("404 for url: https://x.io/hook/aB3dE5fG7hI9jK1l", "404 for url: https://x.io/hook/*"),
+        ('"GET /reset/hunter2-correct-horse/ HTTP/1.1" 200', '"GET /reset/*/ HTTP/1.1" 200'),
+        ("Not Found: /reset/hunter2-correct-horse", "Not Found: /reset/*"),
+        ("got 'redis://:tu/lip@cache:6379'", "got 'redis://REDACTED@cache:6379'"),
+        ("see http://x.io:80/@ann/authentication-guide", None),
+        ("cannot open /tmp/pytest-of-root-12345678", None),
+    ],
+)
+def test_text_loses_the_tokens_in_its_urls(text: str, redacted: str | None) -> None:
+    assert redact_urls(text) == (redacted or text)
+
+
+@pytest.mark.parametrize(
+    ("url", "redacted"),
+    [
+        ("https://u:p@x.io/services/T01/tulip?a=1", "https://REDACTED@x.io/services/*/*"),
+        ("https://x.io/bot123:tulip/send", "https://x.io/*/*"),
+        ("/cart;jsessionid=tulip", "/cart"),
+        ("/v1/orders/7/", "/v1/orders/7/"),
+    ],
+)
+def test_a_request_keeps_only_the_start_of_its_path(url: str, redacted: str) -> None:
+    assert redact_request_url(url) == redacted

@@ -1,0 +1,69 @@
+"""No error quotes a secret that was given in the wrong place or in the wrong form."""
+
+from __future__ import annotations
+
+import io
+import traceback
+from collections.abc import Callable
+
+import pytest
+
+import microos
+from microos._base.python.arguments import require_str
+from microos._cli import daemon, dev, recover, run
+from microos._cli.commands import run as run_command
+from microos._kernel.net.http_client import parse_url
+from microos.db._address import parse_address
+
+SECRET = "tulip-7"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "config set db.password - --secret",
+        f"config set db.password {SECRET} --secret",
+        f"config set db.password my {SECRET} --text",
+        f"token issue ann {SECRET}",
+        f"status --timeout redis://:{SECRET}@cache",
+    ],
+)
+def test_a_command_does_not_quote_its_input(
+    line: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(f"{SECRET}\n".encode())))
+
+    assert run_command(line.split()) == 2
+
+    assert SECRET not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("parser", [daemon.parser, dev.parser, recover.parser, run.parser])
+@pytest.mark.parametrize("option", [f"--secret {SECRET}", f"--password={SECRET}"])
+def test_a_misspelled_option_is_named_without_its_value(
+    parser: Callable[[], object], option: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        parser().parse_args(["shop:app", *option.split()])  # type: ignore[attr-defined]
+
+    assert SECRET not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "attempt",
+    [
+        lambda: microos.Settings.load(seeds=[f"redis://:{SECRET}@cache"]),
+        lambda: microos.Settings.load(bind=f"postgresql://ann:a/{SECRET}@db/shop"),
+        lambda: microos.Settings.local(auth=SECRET),
+        lambda: microos.Settings(rpc={"timeout": f"http://x.io?token={SECRET}"}),
+        lambda: parse_url(f"https://ann:{SECRET}/a@us.example"),
+        lambda: parse_url(f"ftp://us.example/?key={SECRET}"),
+        lambda: parse_address(f"cassandra://ann:[{SECRET}]@db/shop", 9042, "cassandra+tls"),
+        lambda: require_str("password", SECRET.encode()),
+    ],
+)
+def test_a_traceback_does_not_quote_a_secret(attempt: Callable[[], object]) -> None:
+    with pytest.raises((ValueError, TypeError)) as caught:
+        attempt()
+
+    assert SECRET not in "".join(traceback.format_exception(caught.value))

@@ -1,0 +1,197 @@
+"""Operators see masks for the secrets in events, buckets and tables. Applications don't."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import pytest
+from pydantic import BaseModel, PlainSerializer, SecretBytes, SecretStr, field_serializer
+from starlette.testclient import TestClient
+
+import microos
+from microos import blocking
+from microos._base.limits import KEY_SIZE
+from microos._base.security.keyring import format_key
+from microos._base.values import Codec, codec_of
+from microos._base.values.secrets import MASK, Masked
+from microos._base.values.writer import Format
+from microos.http import create_app
+from tests.support.simulator.scenario import Cluster, run_cluster
+
+TEXT = "tulip-7"
+
+
+class User(BaseModel):
+    name: str
+
+
+class Login(User):
+    password: SecretStr
+
+
+class RevealingLogin(Login):
+    @field_serializer("password")
+    def reveal(self, password: SecretStr) -> str:
+        return password.get_secret_value()
+
+
+@dataclass
+class Card:
+    pin: SecretBytes
+
+
+def unwrap(secrets: list[SecretStr]) -> list[str]:
+    return [each.get_secret_value() for each in secrets]
+
+
+LOGIN = Login(name="ann", password=SecretStr(TEXT))
+REAL = {"name": "ann", "password": TEXT}
+SHOWN = {"name": "ann", "password": MASK}
+
+
+@pytest.mark.parametrize("format", ["msgpack", "json"])
+@pytest.mark.parametrize(
+    ("hint", "value", "shown"),
+    [
+        (SecretStr, SecretStr(TEXT), MASK),
+        (Login, LOGIN, SHOWN),
+        (Login, REAL, SHOWN),
+        (list[Login], [LOGIN] * 9, [SHOWN] * 9),
+        (Annotated[list[SecretStr], PlainSerializer(unwrap)], [SecretStr(TEXT)], [MASK]),
+        (Any, LOGIN, SHOWN),
+        (Any, RevealingLogin(name="ann", password=SecretStr(TEXT)), SHOWN),
+        (Any, [Card(SecretBytes(b"\xff"))] * 9, [{"pin": MASK}] * 9),
+        (dict[str, Any], {"logins": (LOGIN,)}, {"logins": (SHOWN,)}),
+        (Any, {"$microos.secrets": [None, 1]}, {"$microos.secrets": [None, 1]}),
+    ],
+)
+def test_a_marked_value_is_masked_or_read_in_full(
+    hint: Any, value: Any, shown: Any, format: Format
+) -> None:
+    codec = codec_of(hint, "")
+    stored = codec.encode_marked(value, "", format)
+    unmarked = codec.encode(value, "", format)
+
+    assert codec_of(Masked, "").decode_marked(stored, format) == shown
+    assert codec.decode_marked(stored, format) == codec.decode_marked(unmarked, format)
+
+
+def test_other_applications_find_the_fields_of_a_marked_record() -> None:
+    stored = codec_of(Login, "").encode_marked(LOGIN, "", "json")
+
+    assert json.loads(stored).items() > REAL.items()
+
+
+@pytest.mark.parametrize("hint", [Any, User, dict[str, Any]])
+def test_a_value_without_secrets_is_neither_searched_nor_marked(
+    hint: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    codec = codec_of(hint, "")
+    value = {"name": "ann"} if hint is User else {"user": User(name="ann")}
+    monkeypatch.delattr(Codec, "secrets_in")
+
+    assert codec.encode_marked(value, "") == codec.encode(value)
+
+
+def test_events_and_dead_letters_are_masked_but_handlers_get_the_secret() -> None:
+    received: list[Login] = []
+    mailer = microos.Service("mailer")
+
+    @mailer.on("login", group="mailer", durable=True, attempts=1)
+    async def reject(login: Login) -> None:
+        received.append(login)
+        raise ValueError("no mail today")
+
+    @mailer.on("hint")
+    async def listen(login: Login) -> None:
+        received.append(login)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.events.topic("login").publish(LOGIN)
+        await node.publish("hint", LOGIN)
+        await node.events.topic("later", Login).publish(LOGIN, delay=2.0)
+        await cluster.sleep(10.0)
+
+        assert received == [LOGIN, LOGIN]
+        for topic in ("login", "login.dlq", "later"):
+            (shown,) = await cluster.ask(0, "event.search", topic=topic)
+            (real,) = await node.events.search(topic)
+            assert (shown["value"], real.value) == (SHOWN, REAL)
+        (letter,) = await cluster.ask(0, "event.dead_letters", group="mailer")
+        assert json.loads(letter["value_json"]) == SHOWN
+
+    run_cluster(scenario, 1, services=lambda index: [mailer])
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_bucket_is_masked_even_after_an_update_without_the_type(durable: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        logins = node.kv.bucket("logins", Login, durable=durable)
+        await logins.put("ann", LOGIN)
+
+        for hint, initial in ((Any, {}), (User, User(name="")), (Login, LOGIN)):
+            bucket = node.kv.bucket("logins", hint, durable=durable)
+            await bucket.update("ann", lambda value: value, initial=initial)
+            assert (await cluster.ask(0, "kv.get", bucket="logins", key="ann"))["value"] == SHOWN
+        assert (await cluster.ask(0, "kv.scan", bucket="logins"))[0]["value"] == SHOWN
+
+        with pytest.raises(microos.RejectedError, match="would replace a secret"):
+            await cluster.ask(0, "kv.put", bucket="logins", key="ann", value=SHOWN)
+        await cluster.ask(0, "kv.put", bucket="logins", key="stars", value=MASK)
+        assert await logins.get("ann") == LOGIN
+
+    run_cluster(scenario, 1)
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Any]:
+    with blocking.open(settings=microos.Settings.local(secret=format_key(bytes(KEY_SIZE)))) as node:
+        node.wait_ready()
+        node.db.serve("shop", "sqlite://")
+        yield node
+
+
+def get(node: Any, path: str, token: str = "", **headers: str) -> str:
+    client = TestClient(create_app(node), "http://127.0.0.1/api/v1", client=("127.0.0.1", 50000))
+    headers["authorization"] = f"Bearer {token or node.http_token}"
+    return client.get(path, headers=headers).raise_for_status().text
+
+
+@pytest.mark.proc
+@pytest.mark.slow
+def test_the_console_gets_masks_and_an_application_gets_secrets(node: Any) -> None:
+    node.kv.bucket("logins", Login).put("ann", LOGIN)
+    node.events.topic("login", Login).publish(LOGIN)
+    logins = node.db.table("logins", Login, database="shop")
+    logins.create("ann", LOGIN)
+    logins.update("ann", LOGIN)
+    node.db.table("logins", User, database="shop").update("ann", User(name="ann"))
+    secret = node.auth.accounts.create("ann", scopes=["microos:admin"])
+    token = node.auth.issue("ann", secret).access_token
+
+    assert [record.value for record in logins.search(name="ann")] == [LOGIN]
+    table = "/databases/shop/logins"
+    for path in ("/store/logins/ann", "/events?topic=login", table, f"{table}/ann"):
+        for shown in (get(node, path), get(node, path, token, **{"x-microos-console": "1"})):
+            assert MASK in shown
+            assert TEXT not in shown
+        assert TEXT in get(node, path, token)
+
+
+@pytest.mark.proc
+@pytest.mark.slow
+def test_a_cached_result_with_a_secret_is_masked(node: Any) -> None:
+    @microos.cached(ttl=60.0, name="credentials")
+    def credentials() -> Login:
+        return LOGIN
+
+    assert [credentials(), credentials()] == [LOGIN, LOGIN]
+    (name,) = [each for each in node.kv.buckets() if "credentials" in each]
+    assert MASK in [value for _, value in node.kv.bucket(name, Masked).scan(b"")]
