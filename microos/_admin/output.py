@@ -42,7 +42,8 @@ class TextTable:
 Output = Iterable[str | bytes | TextTable | StderrNotice]
 """The items to print.
 
-Control characters in strings are escaped. Bytes contain JSON and are printed unchanged.
+A string is exactly one line, so a renderer needn't escape what it quotes: the CLI does, line breaks
+included. Bytes are a document, such as JSON, which a pipe receives unchanged.
 """
 
 Renderer = Callable[[Any, Mapping[str, Any]], Output]

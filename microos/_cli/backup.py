@@ -52,7 +52,7 @@ def backup(target: CommandTarget, file: Path, **options: Any) -> None:
         raise StorageError(f"cannot write {file}: {error.strerror}") from error
     lines = [f"{file}: {size} bytes", *(f"not included: {each}" for each in omissions)]
     result = {"file": str(file), "bytes": size, "omissions": omissions, "lacks": lacks}
-    target.show(result, "\n".join(lines))
+    target.show(result, *lines)
     if lacks:
         raise IncompleteBackupError(
             f"the backup is incomplete, because it lacks {', and '.join(lacks)}; everything else "
@@ -98,5 +98,5 @@ def restore(target: CommandTarget, file: Path, yes: bool, **options: Any) -> Non
         # Only a node can decrypt the file, and so tell its date and what it lacks.
         confirm(", and ".join(upload(is_preview=True)["notices"]))
     result = upload(is_preview=False)
-    text = "\n".join([f"restored from {file}", *result.get("notices", ())])
-    target.show({"file": str(file), "bytes": len(data), **result}, text)
+    lines = [f"restored from {file}", *result.get("notices", ())]
+    target.show({"file": str(file), "bytes": len(data), **result}, *lines)

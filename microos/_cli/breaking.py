@@ -76,10 +76,8 @@ def breaking(
 
     is_compatible = all(each.verdict in ("compatible", "accepted") for each in changes)
     comparisons = [{"against": name, "changes": found} for name, found in results]
-    target.show(
-        {"compatible": is_compatible, "comparisons": comparisons},
-        "\n\n".join(_report(name, found) for name, found in results),
-    )
+    lines = [line for name, found in results for line in ("", *_report(name, found))]
+    target.show({"compatible": is_compatible, "comparisons": comparisons}, *lines[1:])
     return 0 if is_compatible else 1
 
 
@@ -104,14 +102,13 @@ def _warn_of_lost_versions(target: CommandTarget, service: str, running: set[str
         )
 
 
-def _report(against: str, changes: list[ContractChange]) -> str:
+def _report(against: str, changes: list[ContractChange]) -> list[str]:
     counts = Counter(each.verdict for each in changes)
     summary = ", ".join(f"{count} {verdict}" for verdict, count in counts.items())
     lines = [f"Changes from {against}: {summary or 'none'}"]
     for change in changes:
         lines += _lines(change)
-    # Printing escapes the other control characters that a contract may contain.
-    return "\n".join(line.replace("\n", "\\n") for line in lines)
+    return lines
 
 
 def _headline(change: ContractChange) -> str:

@@ -14,7 +14,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from microos._admin.output import missing_notice
+from microos._admin.output import StderrNotice, missing_notice
 from microos._admin.parameters import parse_label
 from microos._base.limits import EVENT_BATCH_SIZE, KEY_SIZE
 from microos._base.security.keyring import format_key, key_id
@@ -58,7 +58,7 @@ def run(arguments: Sequence[str]) -> int:
     except click.ClickException as error:
         error.show()
         if isinstance(error, click.NoSuchOption) and error.option_name[1:].isdigit():
-            click.echo("To pass a negative number, put -- before it, after all options.", err=True)
+            write([StderrNotice("To pass a negative number, put -- before it, after all options.")])
         return USAGE
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
@@ -117,7 +117,7 @@ def keygen(as_json: bool) -> None:
     if as_json:
         print_json({"secret": format_key(key), "id": key_id(key)})
     else:
-        click.echo(format_key(key))
+        write([format_key(key)])
 
 
 LOCAL_COMMANDS.update(keygen=keygen, completion=completion.completion)
@@ -266,7 +266,7 @@ def event_search(target: CommandTarget, limit: int, **query: Any) -> None:
         for event in islice(events, limit):
             target.render("event.search", event)
         if next(events, None) is not None:
-            click.echo("more events match; increase --limit or narrow the search", err=True)
+            write([StderrNotice("more events match; increase --limit or narrow the search")])
 
 
 @custom("event retry")

@@ -14,7 +14,14 @@ from typing import Any
 from microos._admin.control.client import ControlClient
 from microos._base.types import DEFAULT_CLUSTER
 from microos._cli.groups import Command
-from microos._cli.target import CommandTarget, click, completion_script, configured, global_options
+from microos._cli.target import (
+    CommandTarget,
+    click,
+    completion_script,
+    configured,
+    global_options,
+    write,
+)
 from microos.errors import MicroosError
 
 TIMEOUT = 0.3
@@ -125,4 +132,4 @@ def completion(shell: str) -> None:
       echo 'eval "$(microos completion zsh)"' >> ~/.zshrc
       microos completion fish > ~/.config/fish/completions/microos.fish
     """
-    click.echo(completion_script(shell))
+    write([completion_script(shell).encode()])

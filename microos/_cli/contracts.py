@@ -203,4 +203,4 @@ def _write(target: CommandTarget, output: str | None, text: str, as_json: object
     elif target.as_json:
         print_json(as_json)
     else:
-        click.echo(text, nl=False)
+        write([text.removesuffix("\n").encode()])

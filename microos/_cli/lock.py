@@ -19,13 +19,12 @@ from typing import Any
 
 from microos._admin.control.client import ControlClient, ControlStream
 from microos._admin.control.frames import HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT
-from microos._admin.output import json_text, local_time
-from microos._base.telemetry.log_record import escape_for_terminal
+from microos._admin.output import StderrNotice, json_text, local_time
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.process_tree import TERMINATE_TIMEOUT, ProcessTree, guarded_tree
 from microos._cli.signals import signal_handlers
-from microos._cli.target import CommandTarget, Duration, click, without_defaults
+from microos._cli.target import CommandTarget, Duration, click, without_defaults, write
 from microos.errors import LeaseLostError, MicroosError
 
 SIGNALS = (SIGTERM, SIGHUP, SIGQUIT, SIGINT)
@@ -76,16 +75,13 @@ def leader(target: CommandTarget, name: str, **arguments: Any) -> int:
 def _show_wait(client: ControlClient, name: str) -> None:
     """Print the reason why leadership can't be acquired immediately, if there is one."""
     if reason := client.call("status")["reason"]:
-        click.echo(f"waiting for the cluster: {reason}", err=True)
+        write([StderrNotice(f"waiting for the cluster: {reason}")])
     for owner in client.call("locks", name=name):
         if owner["namespace"] == completion.LEADERS:
             since = local_time(owner["since"])
             others = f"; {owner['waiters']} others waiting" if owner["waiters"] else ""
-            click.echo(
-                f"waiting: {escape_for_terminal(owner['node'])} has been the leader since {since}"
-                f"{others}",
-                err=True,
-            )
+            notice = f"waiting: {owner['node']} has been the leader since {since}{others}"
+            write([StderrNotice(notice)])
 
 
 def hold(
@@ -115,7 +111,7 @@ def hold(
             if ttl := options.get("ttl"):
                 stream.heartbeat_timeout = _heartbeat_timeout(ttl)
             if as_json:
-                click.echo(json_text(grant), err=True)
+                write([StderrNotice(json_text(grant))])
             variables = {"MICROOS_FENCING_TOKEN": str(grant["token"])}
             return _run(command, variables, stream, client.fileno())
     raise MicroosError(f"lock {name!r} was not granted: the node closed the stream; try again")

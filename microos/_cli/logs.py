@@ -101,7 +101,7 @@ class _LogPrinter:
         page = self._target.call("logs", **query, after=self._last_times)
         lines = msgspec.convert(page["lines"], list[LogLine])
         for line in lines:
-            click.echo(format_line(line, as_json=self._target.as_json))
+            write(format_line(line, as_json=self._target.as_json).split("\n"))
             self._last_times[line.node] = line.time
         self._print_if_changed(list(missing_notice(page["missing"])))
         return lines

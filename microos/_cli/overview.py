@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from microos._base.telemetry.log_record import escape_for_terminal
 from microos._cli.derived import custom
 from microos._cli.exits import UNAVAILABLE
-from microos._cli.target import CommandTarget, click, print_json
+from microos._cli.target import CommandTarget, print_json, write
 from microos.errors import UnauthorizedError, UnavailableError
 
 if TYPE_CHECKING:
@@ -42,7 +41,7 @@ def overview(target: CommandTarget) -> int:
             raise
         # The hints replace the remedy, which is the second half of the message.
         fact, _, _ = str(error).partition("; ")
-        click.echo(f"{escape_for_terminal(fact)}\n{NO_NODE_HINTS}")
+        write([fact, *NO_NODE_HINTS.splitlines()])
         return UNAVAILABLE
 
     if target.as_json:
@@ -51,11 +50,11 @@ def overview(target: CommandTarget) -> int:
         return 0
 
     description = _describe(status, service_count)
-    click.echo(escape_for_terminal(f"cluster {target.cluster}: {description}"))
+    write([f"cluster {target.cluster}: {description}"])
     target.render("doctor", problems[:PROBLEMS_MAX])
     if len(problems) > PROBLEMS_MAX:
-        click.echo(f"and {len(problems) - PROBLEMS_MAX} more: microos doctor")
-    click.echo(NEXT_STEP_HINTS)
+        write([f"and {len(problems) - PROBLEMS_MAX} more: microos doctor"])
+    write(NEXT_STEP_HINTS.splitlines())
     return 0
 
 

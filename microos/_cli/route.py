@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from microos._admin.output import StderrNotice
 from microos._admin.parameters import parse_endpoint
 from microos._cli import completion
 from microos._cli.derived import custom, word_type
-from microos._cli.target import CommandTarget, click
+from microos._cli.target import CommandTarget, click, write
 
 
 def parse_share(text: str) -> tuple[str, float]:
@@ -86,4 +87,4 @@ def _warn_of_unmatched_rules(target: CommandTarget, service: str, rules: set[str
             kind = "of version"
             available = versions
         hint = f"; available: {', '.join(sorted(available))}" if available else ""
-        click.echo(f"{service} has no instance {kind} {rule} yet{hint}", err=True)
+        write([StderrNotice(f"{service} has no instance {kind} {rule} yet{hint}")])

@@ -11,7 +11,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from microos._base.telemetry.log_record import escape_for_terminal
+from microos._base.telemetry.log_record import escape_line
 
 NODE_ID = re.compile("[0-9a-f]{32}")
 
@@ -28,6 +28,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
     too wide for a terminal, node IDs are abbreviated (commands accept ID prefixes) and other cells
     are wrapped.
     """
+    columns = [escape_line(column) for column in columns]
     cells = [[_cell(value) for value in row] for row in rows]
     if sys.stdout.isatty():
         _print_to_terminal(columns, cells)
@@ -36,9 +37,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
 
 
 def _print_to_pipe(columns: Sequence[str], cells: list[list[str]]) -> None:
-    # `escape_for_terminal` indents continuation lines, but here a row must stay on one line.
-    flattened = [[cell.replace("\n    ", "\\n") for cell in row] for row in cells]
-    lines = [columns, *flattened]
+    lines = [columns, *cells]
     widths = _column_widths(lines)
     for line in lines:
         padded = [cell.ljust(width) for cell, width in zip(line, widths, strict=True)]
@@ -60,7 +59,7 @@ def _print_to_terminal(columns: Sequence[str], cells: list[list[str]]) -> None:
                 row[index] = row[index][:SHORT_ID_LENGTH]
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
-        table.add_column(column, overflow="fold")
+        table.add_column(Text(column), overflow="fold")
     for row in cells:
         table.add_row(*map(Text, row))  # rich would parse brackets in a plain string as markup.
     console.print(table)
@@ -76,7 +75,8 @@ class LiveScreen(Live):
 
     def draw(self, lines: Iterable[str]) -> None:
         """Replace the content of the screen, cropping whatever doesn't fit."""
-        self.update(Text("\n".join(lines), no_wrap=True, overflow="crop"), refresh=True)
+        text = "\n".join(map(escape_line, lines))
+        self.update(Text(text, no_wrap=True, overflow="crop"), refresh=True)
 
 
 def _cell(value: object) -> str:
@@ -91,5 +91,4 @@ def _cell(value: object) -> str:
             text = " ".join(str(item) for item in value)
         case _:
             text = str(value)
-    # Names and labels come from other nodes, so they could contain terminal escape sequences.
-    return escape_for_terminal(text)
+    return escape_line(text)

@@ -27,7 +27,7 @@ from microos._admin.parameters import parse_duration
 from microos._admin.registry import REQUIRED
 from microos._base.python.fields import FieldValidationError, convert_field, setting_types
 from microos._base.security.keyring import Keyring, parse_keys
-from microos._base.telemetry.log_record import escape_for_terminal
+from microos._base.telemetry.log_record import escape_line
 from microos._base.types import DEFAULT_CLUSTER, DEFAULT_NODE, parse_address
 from microos._cli.secrets import read_secret
 from microos._kernel.net.local import nearby_sockets
@@ -140,9 +140,9 @@ class CommandTarget(NamedTuple):
         secret = click.get_current_context().meta[SECRET]
         return Keyring(parse_keys(secret), self.cluster) if secret else None
 
-    def show(self, result: Any, text: str) -> None:
-        """Print `result` as JSON with `--json`, and `text` otherwise."""
-        write([msgspec.json.encode(result) if self.as_json else text])
+    def show(self, result: Any, *lines: str) -> None:
+        """Print `result` as JSON with `--json`, and `lines` otherwise."""
+        write([msgspec.json.encode(result)] if self.as_json else lines)
 
 
 def configured(name: str, default: Any = "") -> Any:
@@ -182,11 +182,13 @@ def without_defaults(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def write(output: Output) -> None:
-    """Print a renderer's output."""
+    """Print a command's output.
+
+    Keys, names and errors may have been chosen by an application's visitors. Commands print only
+    through this function, so that such text can neither forge a line nor control the terminal.
+    """
     previous: object = None
     for part in output:
-        # Escape the output, because names received from other nodes could contain terminal escape
-        # sequences.
         match part:
             case TextTable():
                 from microos._cli.tables import print_table  # rich is slow to import.
@@ -195,9 +197,11 @@ def write(output: Output) -> None:
                     click.echo()
                 print_table([column.upper() for column in part.columns], part.rows)
             case StderrNotice(text):
-                click.echo(escape_for_terminal(text), err=True)
+                click.echo(escape_line(text), err=True)
             case str():
-                click.echo("\n".join(escape_for_terminal(line) for line in part.split("\n")))
+                click.echo(escape_line(part))
+            case bytes() if sys.stdout is not None and sys.stdout.isatty():
+                click.echo("\n".join(map(escape_line, part.decode().split("\n"))).encode())
             case bytes():
                 click.echo(part)
         previous = part
@@ -311,8 +315,8 @@ def _inert_copy(option: click.Option) -> click.Option:
 def confirm(warning: str) -> None:
     """Ask the user to confirm a destructive action, and raise an error if they decline."""
     if sys.stdin is None or not sys.stdin.isatty():
-        raise click.UsageError(f"{warning}; pass --yes to confirm")
-    if not click.confirm(f"Warning: {escape_for_terminal(warning)}. Continue?", err=True):
+        raise click.UsageError(f"{escape_line(warning)}; pass --yes to confirm")
+    if not click.confirm(f"Warning: {escape_line(warning)}. Continue?", err=True):
         raise MicroosError("aborted; nothing was changed")
 
 
@@ -344,7 +348,7 @@ def prompt_secret(what: str, *, is_new: bool = False) -> str:
 
 def print_json(value: Any) -> None:
     """Print one line of JSON and flush it."""
-    click.echo(msgspec.json.encode(value))
+    write([msgspec.json.encode(value)])
 
 
 def completion_script(shell: str) -> str:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from microos._admin.cluster_view import CallRates, TrafficSummary, rates_of
-from microos._base.telemetry.log_record import escape_for_terminal
+from microos._base.telemetry.log_record import escape_line
 from microos._cli.signals import signal_handlers
 from microos._cli.tables import LiveScreen
 from microos._cli.target import CommandTarget
@@ -75,7 +75,7 @@ def top(target: CommandTarget, *, once: bool) -> None:
     if target.as_json or once or not (sys.stdin.isatty() and screen.is_supported):
         statistics = fetch_statistics(target)
         width = screen.console.width if sys.stdout.isatty() else sys.maxsize
-        target.show(statistics, "\n".join(format_tables(statistics, None, width)))
+        target.show(statistics, *format_tables(statistics, None, width))
     else:
         _display(target, screen)
 
@@ -204,8 +204,8 @@ def _table(
 ) -> list[str]:
     """Format a table to fit `width`, truncating names and dropping columns from the right."""
     formatted = [_format_column(column, rows) for column in columns]
-    # Escape the names, because they come from other nodes and may contain control characters.
-    names = [heading, *(escape_for_terminal(row["name"]).replace("\n", " ") for row in rows)]
+    # Printing would escape the names too, but only after we have measured them.
+    names = [heading, *(escape_line(row["name"]) for row in rows)]
     widths = [max(map(len, column)) + 2 for column in formatted]
     while widths and width - sum(widths) < NAME_MIN:
         widths.pop()

@@ -22,7 +22,7 @@ from microos._base import limits
 from microos._base.addresses.urls import redact_urls
 from microos._base.failures.exceptions import redact_pydantic_input
 from microos._base.telemetry.identity import identity
-from microos._base.telemetry.log_record import LogRecord, escape_for_terminal, safe_str
+from microos._base.telemetry.log_record import LogRecord, escape_for_terminal, escape_line, safe_str
 from microos._base.telemetry.span_recorder import current_span
 from microos.log._logger import StructuredMessage, format_message, level_number
 
@@ -170,7 +170,7 @@ class ConsoleFormatter(logging.Formatter):
             clock = time.strftime(f"%Y-%m-%dT%H:%M:%S.{milliseconds}Z", time.gmtime(record.created))
         else:
             clock = time.strftime(f"%H:%M:%S.{milliseconds}", time.localtime(record.created))
-        level = record.levelname.lower()
+        level = escape_line(record.levelname.lower())
         color = COLORS.get(level) if self._has_colors else None
         padded = f"{level:<7}" if color is None else f"\x1b[{color}m{level:<7}\x1b[0m"
         text = escape_for_terminal(
@@ -273,7 +273,7 @@ def _encode_line(line: dict[str, Any]) -> str:
     The fields may come from a request. Each round therefore halves all the long strings or the
     number of fields, so that the work doesn't grow with the square of that number.
     """
-    text = redact_urls(msgspec.json.encode(line).decode())
+    text = _to_json(line)
     length = limits.LOG_LINE_MAX
     while len(text) > limits.LOG_LINE_MAX:
         if length > TEXT_MAX:
@@ -281,8 +281,13 @@ def _encode_line(line: dict[str, Any]) -> str:
             line = {key: _truncated(value, length) for key, value in line.items()}
         else:
             line = dict(list(line.items())[: len(line) // 2])
-        text = redact_urls(msgspec.json.encode(line).decode())
+        text = _to_json(line)
     return text
+
+
+def _to_json(line: dict[str, Any]) -> str:
+    # JSON allows C1 controls and bidirectional overrides, and people read logs with `tail`.
+    return escape_line(redact_urls(msgspec.json.encode(line).decode()))
 
 
 def _truncated(value: Any, length: int) -> Any:

@@ -189,10 +189,11 @@ async def status(node: Node) -> NodeStatus:
 
 
 def _show_findings(findings: Any, _: Arguments) -> Output:
-    lines = [f"{each['level']}: {each['problem']}\n  {each['advice']}" for each in findings]
     if all(each["level"] == "info" for each in findings):
-        return ["no problems found", *lines]
-    return lines
+        yield "no problems found"
+    for each in findings:
+        yield f"{each['level']}: {each['problem']}"
+        yield f"  {each['advice']}"
 
 
 @operation("doctor", scope="microos:node:read", anonymous=True, show=_show_findings)

@@ -18,7 +18,6 @@ from microos._admin.output import (
     StderrNotice,
     TextTable,
     if_empty,
-    json_text,
     missing_notice,
     project,
     table,
@@ -173,7 +172,7 @@ async def changes(
     "schema",
     scope="microos:service:read",
     command=None,
-    show=lambda schemas, _: [msgspec.json.format(json_text(schemas))],
+    show=lambda schemas, _: [msgspec.json.format(msgspec.json.encode(schemas))],
 )
 async def schema(node: Node, endpoint: EndpointName) -> EndpointSchemas:
     """Return the JSON schemas of an endpoint's arguments, result and errors."""

@@ -24,7 +24,7 @@ from microos._admin.parameters import HIDDEN, CliSyntax, ServiceName, UnixTime
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._admin.short_ids import NODE_ID, PREFIX, TRACE_ID, unique_id
 from microos._base import limits
-from microos._base.telemetry.log_record import escape_for_terminal, format_value
+from microos._base.telemetry.log_record import format_value
 from microos.errors import RejectedError
 
 if TYPE_CHECKING:
@@ -331,14 +331,14 @@ def _show_span(row: Any, node_width: int, *, show_error: bool) -> Output:
         title += f" {name}={format_value(value)}"
     if row["status"] in ("retried", "rejected"):
         title += f" ({row['status']})"
-    yield escape_for_terminal(f"{times}  {span['node']:<{node_width}}  {indent}{title}")
+    yield f"{times}  {span['node']:<{node_width}}  {indent}{title}"
 
     notes = [text for _, text, *_ in span.get("events", ())]
     if show_error and span.get("error"):
         notes.append(span["error"])
     margin = " " * (23 + node_width)  # Skip the columns for the times and the node.
     for note in notes:
-        yield escape_for_terminal(f"{margin}  {indent}  {note}")
+        yield f"{margin}  {indent}  {note}"
 
 
 def _span_title(span: Any) -> str:
@@ -357,9 +357,9 @@ def _show_tracebacks(rows: list[Any], cause: str) -> Output:
     for span in sorted(distinct.values(), key=lambda span: span["id"] == cause):
         note = " (retried)" if span["status"] == "retried" else ""
         yield ""
-        yield escape_for_terminal(f"{_span_title(span)} on {span['node']}{note}:")
+        yield f"{_span_title(span)} on {span['node']}{note}:"
         for line in span["traceback"].splitlines():
-            yield escape_for_terminal(f"  {line}".rstrip())
+            yield f"  {line}".rstrip()
 
 
 @operation(

@@ -15,6 +15,7 @@ Threads: any.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from enum import Enum
 from typing import Any, Literal
@@ -196,18 +197,24 @@ def _str_or_placeholder(value: Any) -> str:
 
 
 def escape_for_terminal(text: str) -> str:
-    """Escape control characters and indent continuation lines, to prevent log injection."""
-    if text.isprintable():
-        return text
-    if "\n" in text:  # The lines of a traceback rarely need escaping.
-        return "\n    ".join(map(escape_for_terminal, text.split("\n")))
-    return "".join(map(_escape_character, text))
+    """Escape a message, and indent its continuation lines so that none looks like a new one."""
+    return "\n    ".join(map(escape_line, text.split("\n")))
+
+
+def escape_line(text: str) -> str:
+    """Escape whatever isn't printable, such as line breaks, controls and bidirectional overrides.
+
+    Compact JSON in the text stays valid, and keeps its value.
+    """
+    return text if text.isprintable() else "".join(map(_escape_character, text))
 
 
 def _escape_character(character: str) -> str:
     if character.isprintable():
         return character
-    return character.encode("unicode_escape").decode()
+    if character < " ":  # JSON never contains these, so they get Python's shorter escapes.
+        return character.encode("unicode_escape").decode()
+    return json.dumps(character)[1:-1]
 
 
 def format_value(value: Any) -> str:
@@ -225,7 +232,7 @@ def format_value(value: Any) -> str:
     # Strings may come from other nodes, so quote them where necessary to prevent log injection.
     if text and text.isprintable() and _SEPARATORS.isdisjoint(text):
         return text
-    return msgspec.json.encode(text).decode()
+    return escape_line(msgspec.json.encode(text).decode())
 
 
 def _format_list(values: list[Any]) -> str:
