@@ -48,6 +48,9 @@ IDENTITY = "microos_identity"
 BUFFERED = "microos_buffered"
 """The attribute that marks a task's record as already being in the buffer for `node.logs`."""
 
+TRACEBACK = "microos_traceback"
+"""The record attribute that holds the traceback of a node's event, before it was escaped."""
+
 STANDARD_ATTRIBUTES = {
     *vars(logging.makeLogRecord({})),
     "message",
@@ -57,6 +60,7 @@ STANDARD_ATTRIBUTES = {
     SPAN,
     IDENTITY,
     BUFFERED,
+    TRACEBACK,
 }
 """The standard attributes of a log record. Any other attribute was passed in `extra`."""
 
@@ -102,10 +106,12 @@ def to_logging_record(entry: LogRecord) -> logging.LogRecord:
     """Convert a node's log entry to a `logging` record."""
     fields = dict(entry.fields)
     traceback = fields.pop("traceback", None)
-    if traceback:
-        traceback = traceback.rstrip()
     message: Any = StructuredMessage(entry.event, fields)
     record = new_record(NODE_LOGGER, level_number(entry.level), message)
+    if traceback:
+        # An exception's message may quote a visitor, and Python's own formatter prints it as it is.
+        setattr(record, TRACEBACK, traceback.rstrip())
+        traceback = escape_for_terminal(traceback.rstrip())
     error = entry.exception
     if error is None:
         record.stack_info = traceback
@@ -255,6 +261,8 @@ _formatter = logging.Formatter()
 
 def tracebacks_of(record: logging.LogRecord) -> list[str]:
     """Return a record's formatted traceback and stack, if it has them."""
+    if traceback := record.__dict__.get(TRACEBACK):
+        return [traceback]
     traces = []
     if record.exc_info and record.exc_info[0] is not None:
         if isinstance(record, _Snapshot):

@@ -277,7 +277,7 @@ def _portable_attributes(record: logging.LogRecord) -> dict[str, object]:
     attributes.update(_portable_message(record))
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
-        attributes["exc_text"] = tracebacks_of(record)[0]
+        attributes["exc_text"] = record.exc_text or tracebacks_of(record)[0]
         attributes["exc_info"] = pack_exception(error)
     return attributes
 

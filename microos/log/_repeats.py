@@ -27,10 +27,10 @@ from traceback import walk_tb
 
 from microos._base import limits
 from microos._base.failures.exceptions import is_load_symptom, unwrap_group
-from microos._base.telemetry.log_record import describe_error, safe_str
+from microos._base.telemetry.log_record import describe_error, escape_line, safe_str
 from microos._base.telemetry.tracebacks import capture_traceback, stacks_of
 from microos.errors import NoMemberError, RemoteError
-from microos.log._formats import NODE_LOGGER, message_of
+from microos.log._formats import NODE_LOGGER, TRACEBACK, message_of
 from microos.log._logger import StructuredMessage
 
 LOGGERS = (NODE_LOGGER, "microos.http", "microos.kv", "microos.channels")
@@ -74,6 +74,7 @@ class _Repetitions:
             message = StructuredMessage(message.text, {**message.fields, "error": described})
         self.latest = copy(record)
         vars(self.latest).update(msg=message, args=(), exc_info=None, exc_text="", stack_info=None)
+        vars(self.latest).pop(TRACEBACK, None)
 
     def take_summary(self) -> logging.LogRecord | None:
         """Return the latest suppressed record with the count added, if any, and start over."""
@@ -149,7 +150,7 @@ def _shorten_traceback(record: logging.LogRecord) -> None:
     """
     error = record.exc_info[1] if record.exc_info else None
     if error is not None and is_load_symptom(error) and not record.exc_text:
-        record.exc_text = describe_error(error, limits.LOG_TEXT_MAX)
+        record.exc_text = escape_line(describe_error(error, limits.LOG_TEXT_MAX))
 
 
 def _kind_of(record: logging.LogRecord, message: StructuredMessage) -> tuple[object, ...]:

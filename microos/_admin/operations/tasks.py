@@ -330,7 +330,8 @@ def _show_task(task: Any, given: Arguments) -> Output:
             yield from show_rows(rows, given)
     if task["traceback"]:
         yield ""
-        yield from task["traceback"].splitlines()
+        # The exception's message may span lines, which mustn't pass for rows of the tables.
+        yield from (f"  {line}" for line in task["traceback"].splitlines())
 
 
 def _handle(node: Node, id: str, name: str) -> microos.task.TaskHandle[Any]:

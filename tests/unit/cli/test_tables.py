@@ -16,10 +16,10 @@ def test_names_of_other_nodes_cannot_inject_terminal_escapes(
     name = "x\x1b]0;owned\x07\x1b[2J\x9b31m\r"
 
     print_table(["NAME", "LABELS"], [[name, {"zone": name}]])
-    CommandTarget("", "shop", 1.0, as_json=False).show({}, f"{name} has left\nthe cluster")
+    CommandTarget("", "shop", 1.0, as_json=False).show({}, f"{name} has left", "the cluster")
 
     printed = capsys.readouterr().out
-    assert printed.count(r"x\x1b]0;owned\x07\x1b[2J\x9b31m\r") == 3
+    assert printed.count(r"x\x1b]0;owned\x07\x1b[2J\u009b31m\r") == 3
     assert printed.endswith("has left\nthe cluster\n")
     assert not {*printed} & {*"\x1b\x07\x9b\r"}
 

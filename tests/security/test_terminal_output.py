@@ -1,0 +1,140 @@
+"""Stored text stays text in a terminal: it can't forge a line or send a control sequence."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec import inspect
+
+import microos
+from microos import blocking
+from microos._admin.operations import operations
+from microos._base.telemetry.log_record import LogRecord
+from microos._cli.target import CommandTarget, defaults, print_json
+from microos.log._formats import ConsoleFormatter, EcsFormatter, to_logging_record
+from tests.support import terminal
+
+CONTROLS = "\x1b\x07\x08\r\x7f\x85\x9b\u202e\u2066\u2028\U000e0041"
+HOSTILE = f"eve[/bold]\x1b]8;;http://shop.test\x07{CONTROLS}forged\nforged é"
+
+RENDERED = [name for name, each in operations().items() if each.command is not None]
+
+
+def assert_is_text(printed: str) -> None:
+    assert not {*printed} & {*CONTROLS}
+    assert "\nforged" not in printed
+
+
+def example(kind: inspect.Type, text: str, depth: int = 0) -> Any:
+    """Return a value of this type, as decoded JSON, in which every string is `text`."""
+    match kind:
+        case inspect.Metadata():
+            return example(kind.type, text, depth)
+        case inspect.UnionType():
+            first = next(each for each in kind.types if not isinstance(each, inspect.NoneType))
+            return example(first, text, depth)
+        case inspect.StructType() | inspect.DataclassType() | inspect.TypedDictType():
+            return {each.encode_name: example(each.type, text, depth + 1) for each in kind.fields}
+        case inspect.NamedTupleType():
+            return [example(each.type, text, depth) for each in kind.fields]
+        case inspect.TupleType():
+            return [example(each, text, depth) for each in kind.item_types]
+        case inspect.CollectionType():
+            return [example(kind.item_type, text, depth)] if depth < 5 else []
+        case inspect.DictType():
+            return {text: example(kind.value_type, text, depth)}
+        case inspect.LiteralType():
+            return kind.values[0]
+        case inspect.EnumType():
+            return next(iter(kind.cls)).value
+        case inspect.IntType() | inspect.FloatType() | inspect.BoolType():
+            return 1
+        case inspect.NoneType():
+            return None
+    return text
+
+
+@pytest.mark.parametrize("name", RENDERED)
+def test_no_command_lets_its_result_control_the_terminal(
+    name: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    operation = operations()[name]
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("TERM", "dumb")  # This turns off the bold headings of tables.
+    monkeypatch.setenv("COLUMNS", "9999")
+    monkeypatch.setenv("LINES", "99")
+
+    def printed(text: str, *, as_json: bool) -> str:
+        result = example(inspect.type_info(operation.result), text)
+        arguments = dict.fromkeys(operation.parameters, text) | defaults(name)
+        CommandTarget("", "shop", 1.0, as_json).render(name, result, **arguments)
+        return "".join(capsys.readouterr())
+
+    for as_json in (False, True):
+        hostile = printed(HOSTILE, as_json=as_json)
+        assert_is_text(hostile)
+        if name not in ("task.show", "trace") or as_json:  # These indent a traceback's lines.
+            assert hostile.count("\n") == printed("eve", as_json=as_json).count("\n")
+
+
+def test_commands_print_through_one_function() -> None:
+    sources = Path(microos.__file__).parent.glob("_cli/*.py")
+    printing = re.compile(r"\bs?echo\(|(?<![.\w])print\(")
+    assert [each.name for each in sources if printing.search(each.read_text())] == ["target.py"]
+
+
+def test_json_is_exact_in_a_pipe_and_has_the_same_value_in_a_terminal(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    print_json(HOSTILE)
+    assert capsys.readouterr().out.encode() == msgspec.json.encode(HOSTILE) + b"\n"
+
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    print_json(HOSTILE)
+    printed = capsys.readouterr().out
+    assert_is_text(printed)
+    assert json.loads(printed) == HOSTILE
+
+
+@pytest.mark.parametrize("error", [None, ValueError(HOSTILE)])
+@pytest.mark.parametrize(
+    "formatter", [logging.Formatter(), ConsoleFormatter(has_colors=False), EcsFormatter({})]
+)
+def test_a_failure_is_logged_as_text(formatter: logging.Formatter, error: Exception | None) -> None:
+    traceback = f"Traceback:\nValueError: {HOSTILE}"
+    event = LogRecord("error", "task.failed", {"id": HOSTILE, "traceback": traceback}, error)
+
+    line = formatter.format(to_logging_record(event))
+
+    assert_is_text(line)
+    if isinstance(formatter, EcsFormatter):
+        assert json.loads(line)["error.stack_trace"] == traceback
+
+
+@pytest.mark.proc
+@pytest.mark.slow
+def test_stored_keys_and_values_are_printed_as_text(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(*arguments: str) -> str:
+        return terminal.microos("--node", str(tmp_path), *arguments).stdout
+
+    monkeypatch.setattr(terminal.Output, "isatty", lambda _: True)
+    settings = microos.Settings.local(bind="127.0.0.1:0", data_dir=tmp_path)
+    with blocking.open(settings=settings) as node:
+        node.wait_ready(20)
+        node.kv.bucket("balances", int).put("eve 0\nann", 999)
+        node.kv.bucket("names", str).put("eve", "Eve\x9b2J")
+        node.config.set("motto", "a")
+        node.config.set("motto", "b\u2028+forged")
+
+        assert run("kv", "scan", "balances") == "eve 0\\nann 999\n"
+        assert run("kv", "get", "names", "eve") == '"Eve\\u009b2J"\n'
+        assert run("config", "diff", "motto", "1").endswith('\n+"b\\u2028+forged"\n')
