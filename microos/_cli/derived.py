@@ -29,6 +29,7 @@ import msgspec
 from microos._admin.operations import operations
 from microos._admin.parameters import CliSyntax, parse_label
 from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter
+from microos._base.encoding.json_text import decode_json
 from microos._base.ordered_set import OrderedSet
 from microos._cli import completion
 from microos._cli.groups import Command, CommandGroup
@@ -367,7 +368,7 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
     if text:
         return value
     try:
-        return msgspec.json.decode(value.encode("utf-8", "surrogateescape"))
+        return decode_json(value.encode("utf-8", "surrogateescape"))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         # The value may be a password, so we only say where the problem is.
         raise click.UsageError(

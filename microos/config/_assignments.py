@@ -93,10 +93,10 @@ class Environment(LocalSource):
 
     def document(self, name: str, lower: list[bytes], path: str, shape: Shape) -> bytes | None:
         names = self._names & spellings(name)
-        if not names:
-            return None
-        # A variable for `shop` is meant for `Shop` only if there is no `shop`.
-        names = frozenset(each for each in names if each == name or not self._exists(each))
+        for other in names:
+            # A variable for `shop` is meant for `Shop` only if there is no `shop`.
+            if other != name and self._exists(other):
+                names -= {other}
         if not names:
             return None
         built = self._built.get(name)

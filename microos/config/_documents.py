@@ -29,7 +29,7 @@ from microos.config._access import document_resource, require_write
 from microos.config._layers import (
     merge,
 )
-from microos.config._lookup import find_keys, has_value, resolve
+from microos.config._lookup import find_keys, has_value, may_have_dotted_key, resolve
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
@@ -172,7 +172,7 @@ class ClusterDocuments:
                 is_ordinary = False
             layers.append(msgspec.msgpack.decode(document))
         value = reduce(merge, layers)
-        keys = find_keys(path, layers)
+        keys = find_keys(path, layers) if may_have_dotted_key(path, documents) else path.split(".")
         if not is_ordinary:
             return resolve(value, keys, secret_reader(secrets, self._kernel.keyring, namespaces))
 
@@ -181,11 +181,9 @@ class ClusterDocuments:
             value = value.get(key) if isinstance(value, dict) else None
         return value
 
-    def _keys_to_write(self, path: str, namespace: str, *above: Any) -> list[str]:
+    def _keys_to_write(self, path: str, namespace: str, *above: bytes) -> list[str]:
         """Split a path so that a write reaches the dotted key that a read of it would find."""
         segments = parse_path(path)
-        if len(segments) < 3:
-            return segments  # This only saves decoding the documents.
         name = segments[0]
         names = dict.fromkeys((name.partition("@")[0], name))
         namespaces = over_default(namespace)
@@ -193,7 +191,10 @@ class ClusterDocuments:
         documents = [item.document for item in items if item is not None]
         if DEFAULT in namespaces:
             documents[:0] = (document for name in names for document in self._below(name))
-        return find_keys(path, [*map(msgspec.msgpack.decode, documents), *above])
+        documents += above
+        if not may_have_dotted_key(path, documents):
+            return segments
+        return find_keys(path, [msgspec.msgpack.decode(document) for document in documents])
 
     async def write(
         self,
@@ -344,7 +345,7 @@ class ClusterDocuments:
         if not fields:
             return (), item.document
         document = msgspec.msgpack.decode(item.document)
-        keys = self._keys_to_write(path, namespace, document)
+        keys = self._keys_to_write(path, namespace, item.document)
         value = _stored_under(document, keys)
         # A null field must be restored as null, whereas a missing one is deleted.
         exists = value is not None or has_value(document, keys)

@@ -14,6 +14,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.json_text import decode_json, describe_repeated_key
+from microos._base.encoding.text import decode_text
 from microos._base.python.extras import missing_extra
 from microos.config._layers import encode_documents
 
@@ -30,7 +31,7 @@ def parse(name: str, suffix: str, data: bytes) -> dict[str, bytes]:
     """
     if len(data) > limits.CONFIG_SOURCE_MAX:
         raise ValueError(f"the source exceeds the limit of {limits.CONFIG_SOURCE_MAX} bytes")
-    text = data.decode("utf-8-sig")
+    text = decode_text(data, "the source")
     # An empty file is valid TOML and YAML, but usually indicates a full disk or a partial write.
     if not text:
         raise ValueError(

@@ -10,8 +10,11 @@ layer wins, and within a layer the one with the shorter first key.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
+from itertools import pairwise
 from typing import Any, NamedTuple
 
+from microos._base import limits
 from microos._base.values.tags import UNSET
 from microos.config._layers import is_map
 from microos.config._secrets import MASK, SecretReader, is_encrypted, map_secrets
@@ -52,6 +55,21 @@ def follow(
     return best
 
 
+def may_have_dotted_key(path: str, documents: Sequence[bytes]) -> bool:
+    """Return False if each segment is certainly a key of its own, which spares `find_keys`."""
+    for pair in _pairs_of_segments(path):
+        for document in documents:
+            if pair in document:
+                return True
+    return False
+
+
+@lru_cache(limits.CONFIG_VALUES)
+def _pairs_of_segments(path: str) -> tuple[bytes, ...]:
+    segments = path.encode("utf-8", "surrogatepass").split(b".")
+    return tuple(map(b".".join, pairwise(segments[1:])))
+
+
 def find_keys(path: str, layers: Sequence[Any]) -> list[str]:
     """Split a path into the document's name and the keys below it.
 
@@ -59,17 +77,8 @@ def find_keys(path: str, layers: Sequence[Any]) -> list[str]:
         layers: The plain document from each layer, lowest first.
     """
     segments = path.split(".")
-    if len(segments) < 3 or not layers:
-        return segments
-    # This paragraph is only a shortcut for the usual read, of a value that has no dotted key.
-    value = layers[-1]
-    for segment in segments[1:]:
-        value = value.get(segment) if isinstance(value, dict) else None
-    if value is not None:
-        return segments
-
     trails = (follow(layer, segments[1:]) for layer in reversed(layers))
-    trail = max(trails, key=lambda each: each.length)
+    trail = max(trails, key=lambda each: each.length, default=Trail())
     return [segments[0], *(key for _, key in trail.steps), *segments[1 + trail.length :]]
 
 

@@ -91,6 +91,7 @@ class _Builder:
             return self._alias(event)
         values_before, size_before = self._values, self._size
         self._count(event, values=0 if is_key else 1, size=2)
+        value: Any
         if isinstance(event, yaml.ScalarEvent):
             value = event.value if is_key else self._scalar(event)
             self._size += len(value[FIELD] if is_unsettled(value) else event.value)
@@ -193,7 +194,7 @@ def _is_plain(event: Any) -> bool:
 def _read_as_1_1(text: str) -> Any:
     if text in ("y", "Y", "n", "N"):  # PyYAML deviates from the specification here.
         return BOOLEAN_WORDS[text.lower()]
-    tag = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))  # type: ignore[no-untyped-call]
+    tag = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))
     try:
         return _construct(tag, text)
     except ValueError:  # It only looks like a value of that kind, as 2024-13-45 does.

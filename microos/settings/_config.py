@@ -50,6 +50,7 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
     """Local overrides for cluster config values, such as `orders.limits.per_minute=100`. Each
     value is parsed as the type passed to `config.value`; if no type is given, the value is parsed
     as JSON, falling back to a plain string. Overrides are usually set with environment variables
-    such as MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE. The values are redacted when settings are
-    printed, but are visible in the output of `microos config get`.
+    such as MICROOS_CONFIG__ORDERS__LIMITS__PER_MINUTE, which add to those in the settings file. The
+    values are redacted when settings are printed, but are visible in the output of
+    `microos config get`.
     """

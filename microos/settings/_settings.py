@@ -55,7 +55,14 @@ from microos.settings._raft import RaftSettings, validate_raft
 from microos.settings._ring import RingSettings, validate_ring
 from microos.settings._rpc import RpcSettings
 from microos.settings._shutdown import ShutdownSettings
-from microos.settings._sources import VARIABLE_PREFIX, read_environment, read_file, variable_name
+from microos.settings._sources import (
+    VARIABLE_PREFIX,
+    combine_sources,
+    read_environment,
+    read_file,
+    variable_errors,
+    variable_name,
+)
 from microos.settings._sync import SyncSettings, validate_sync
 from microos.settings._task import TaskSettings
 from microos.settings._trace import TraceSettings
@@ -266,13 +273,13 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         variables = os.environ if environment is None else environment
 
         # Each step adds to `errors` and carries on, so that all problems are reported together.
-        errors: list[str] = []
-        values = {
-            **flatten(defaults or {}, "default"),
-            **read_file(path, errors),
-            **read_environment(variables, _SETTING_TYPES),
-            **flatten(arguments, "argument"),
-        }
+        errors = variable_errors(variables)
+        values = combine_sources(
+            flatten(defaults or {}, "default"),
+            read_file(path, errors),
+            read_environment(variables, _SETTING_TYPES),
+            flatten(arguments, "argument"),
+        )
         # `seeds` and `node` both say which cluster to connect to. Seeds that are passed as an
         # argument must therefore override a `node` from any of the other sources.
         if arguments.get("seeds") and "node" not in arguments:

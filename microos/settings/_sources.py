@@ -5,11 +5,12 @@ Each source produces values keyed by dotted name, which `Settings.load` validate
 
 import os
 import re
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, get_origin
+from typing import Any, TypeGuard, get_origin
 
-from microos._base.python.fields import TABLES, SourcedValue, flatten
+from microos._base.python.fields import TABLES, SourcedValue, flat_items
 
 DEFAULT_FILE = Path("microos.toml")
 """The default settings file, read from the working directory if it exists."""
@@ -17,6 +18,8 @@ DEFAULT_FILE = Path("microos.toml")
 VARIABLE_PREFIX = "MICROOS_"
 _CLI_VARIABLES = ("MICROOS_TIMEOUT", "MICROOS_TOKEN", "MICROOS_FENCING_TOKEN")
 """Environment variables that configure the CLI, and are therefore ignored when loading settings."""
+
+_CONFIG_VALUES = "config.values"
 
 _LINK_VARIABLE = (
     r"(MICROOS[^=]*?)_(?:SERVICE_HOST=.*|SERVICE_PORT(?:_\w+)?=\d+|PORT=(?:tcp|udp|sctp)://.*"
@@ -42,7 +45,7 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
         return {}
 
     try:
-        values = flatten(tomllib.loads(file.read_text(encoding="utf-8")), str(file))
+        items = [*flat_items(tomllib.loads(file.read_text(encoding="utf-8")), str(file))]
         mode = file.stat().st_mode & 0o777
     except OSError as error:
         errors.append(f"settings file {file}: cannot be read: {error.strerror}")
@@ -50,6 +53,15 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
         errors.append(f"settings file {file}: invalid TOML: {error}")
         return {}
+
+    values = dict(items)
+    # TOML rejects a repeated key, but takes "rpc.timeout" and `timeout` in `[rpc]` for two.
+    names = [name for name, _ in items]
+    if _has_items(assignments := values.get(_CONFIG_VALUES)):
+        # A malformed assignment is reported later, and may be all secret.
+        pairs = (str(assignment).partition("=") for assignment in assignments.value)
+        names += (f"{path} in {_CONFIG_VALUES}" for path, equals, _ in pairs if equals)
+    errors += (f"{name} ({file}): is set twice; remove one" for name in _repeated(names))
 
     # Whoever can read the cluster secret can join the cluster.
     is_private = not mode & 0o077  # Neither the group nor others have any permission.
@@ -83,11 +95,49 @@ def read_environment(
             values[name] = SourcedValue(value, variable, strict=False)
 
     # All of the config values together make up one setting.
-    if config_assignments:
-        values["config.values"] = SourcedValue(
-            tuple(config_assignments), f"{VARIABLE_PREFIX}CONFIG__*", strict=False
-        )
+    if not config_assignments:
+        return values
+    item = SourcedValue(tuple(config_assignments), f"{VARIABLE_PREFIX}CONFIG__*", strict=False)
+    return combine_sources(values, {_CONFIG_VALUES: item})
+
+
+def variable_errors(environment: Mapping[str, str]) -> list[str]:
+    """Return the problems with the names of variables that `read_environment` would hide."""
+    variables = _setting_variables(environment)
+    repeated = _repeated(variable.upper() for variable in variables)
+    return [
+        *(f"{name}: is set twice, in different letter case; remove one" for name in repeated),
+        *(
+            f"{name}: a name between double underscores is empty; remove the extra ones"
+            for name in variables
+            if "" in name.split("__")
+        ),
+    ]
+
+
+def combine_sources(*sources: Mapping[str, SourcedValue]) -> dict[str, SourcedValue]:
+    """Let later sources override earlier ones, but in `config.values` only path by path."""
+    values: dict[str, SourcedValue] = {}
+    for source in sources:
+        earlier, later = values.get(_CONFIG_VALUES), source.get(_CONFIG_VALUES)
+        values |= source
+        if earlier is None or not earlier.value or not _has_items(later):
+            continue
+        if not _has_items(earlier):
+            values[_CONFIG_VALUES] = earlier  # It isn't a list, which validation must report.
+        else:
+            # The assignments are applied in order, so a later one wins.
+            both = (*earlier.value, *later.value)
+            values[_CONFIG_VALUES] = SourcedValue(both, f"{earlier.source}, {later.source}")
     return values
+
+
+def _has_items(item: SourcedValue | None) -> TypeGuard[SourcedValue]:
+    return item is not None and isinstance(item.value, list | tuple) and bool(item.value)
+
+
+def _repeated(names: Iterable[str]) -> list[str]:
+    return [name for name, count in Counter(names).items() if count > 1]
 
 
 def _setting_variables(environment: Mapping[str, str]) -> list[str]:
@@ -103,7 +153,7 @@ def _setting_variables(environment: Mapping[str, str]) -> list[str]:
 
 def _parse_variable(name: str, text: str, types: Mapping[str, Any]) -> Any:
     """Split a list at its commas, and read an empty optional setting as unset."""
-    if name in TABLES or get_origin(types.get(name)) is tuple:
+    if name in (*TABLES, _CONFIG_VALUES) or get_origin(types.get(name)) is tuple:
         items = [item.strip() for item in text.split(",")]
         return tuple(item for item in items if item)
     if name in ("data_dir", "secret", "shutdown.drain_timeout", "shutdown.grace_period"):

@@ -44,6 +44,7 @@ from microos._admin.web.responses import (
     json_response,
 )
 from microos._base.encoding.codec import DECODE_ERRORS
+from microos._base.encoding.json_text import decode_json
 from microos._base.limits import MIB
 from microos._base.python.extras import missing_extra
 from microos._base.security.access import OWNER_NAME, Actor, ActorKind, Identity, on_behalf_of
@@ -273,7 +274,7 @@ class OperationEndpoint:
             arguments = {"events": _parse_events(request)}
         else:
             try:
-                arguments = msgspec.json.decode(request.body, type=dict[str, Any])
+                arguments = decode_json(request.body, dict[str, Any])
             except DECODE_ERRORS as error:
                 raise RejectedError(f"the request body must be a JSON object: {error}") from error
         key = request.headers.get("idempotency-key")

@@ -116,23 +116,28 @@ def get_field(value: Any, name: str) -> Any:
     return value
 
 
-def flatten(values: Mapping[str, Any], source: str, prefix: str = "") -> dict[str, SourcedValue]:
+def flatten(values: Mapping[str, Any], source: str) -> dict[str, SourcedValue]:
     """Flatten nested sections or mappings into values keyed by dotted name.
 
     Empty mappings are preserved so that their names can still be validated.
     """
-    flat: dict[str, SourcedValue] = {}
+    return dict(flat_items(values, source))
+
+
+def flat_items(
+    values: Mapping[str, Any], source: str, prefix: str = ""
+) -> Iterator[tuple[str, SourcedValue]]:
+    """Yield the items of `flatten`. A name repeats if it is both a dotted key and in a section."""
     for key, value in values.items():
         name = f"{prefix}{key}"
         if isinstance(value, Section):
             for field, item in msgspec.structs.asdict(value).items():
                 path = f"{name}.{field}"
-                flat[path] = SourcedValue(_as_items(path, item), source, is_from_section=True)
+                yield path, SourcedValue(_as_items(path, item), source, is_from_section=True)
         elif name not in TABLES and isinstance(value, Mapping) and value:
-            flat.update(flatten(value, source, f"{name}."))
+            yield from flat_items(value, source, f"{name}.")
         else:
-            flat[name] = SourcedValue(_as_items(name, value), source)
-    return flat
+            yield name, SourcedValue(_as_items(name, value), source)
 
 
 def _as_items(name: str, value: Any) -> Any:

@@ -33,6 +33,7 @@ function build(container, entries) {
 }
 
 // Like JSON.parse, but large integers become BigInts, and a top-level number is a `RawJson`.
+// It also throws for a repeated key, whose first value would be lost.
 export function parse(text) {
   JSON.parse(text); // This reports syntax errors, so the tokens below are known to be valid.
   const tokens = text.match(TOKEN);
@@ -45,6 +46,11 @@ export function parse(text) {
     while (tokens[position] !== "}" && tokens[position] !== "]")
       entries.push([token === "{" ? read() : entries.length, read()]);
     position++;
+    const keys = new Set();
+    for (const [key] of entries) {
+      if (keys.has(key)) throw new SyntaxError(`duplicate key ${JSON.stringify(key)}`);
+      keys.add(key);
+    }
     return build(token === "{" ? {} : [], entries);
   };
   return read();
