@@ -8,6 +8,7 @@ import re
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -18,6 +19,7 @@ from microos import blocking
 from microos._admin.operations import operations
 from microos._base.telemetry.log_record import LogRecord
 from microos._cli.target import CommandTarget, defaults, print_json
+from microos.errors import RejectedError, SettingsError
 from microos.log._formats import ConsoleFormatter, EcsFormatter, to_logging_record
 from tests.support import terminal
 
@@ -101,6 +103,25 @@ def test_json_is_exact_in_a_pipe_and_has_the_same_value_in_a_terminal(
     printed = capsys.readouterr().out
     assert_is_text(printed)
     assert json.loads(printed) == HOSTILE
+
+
+@pytest.mark.parametrize("error", [RejectedError(HOSTILE), SettingsError([HOSTILE])])
+def test_an_error_is_printed_as_text(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CommandTarget, "call", Mock(side_effect=error))
+    printed = terminal.microos("members").stderr
+    assert "forged" in printed
+    assert_is_text(printed)
+
+
+@pytest.mark.parametrize("options", [(), ("--json",)])
+def test_the_logs_of_other_nodes_are_printed_as_text(
+    options: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page = example(inspect.type_info(operations()["logs"].result), HOSTILE)
+    monkeypatch.setattr(CommandTarget, "call", Mock(return_value=page))
+    ended = terminal.microos("logs", *options)
+    assert "forged" in ended.stdout
+    assert_is_text(ended.stdout + ended.stderr)
 
 
 @pytest.mark.parametrize("error", [None, ValueError(HOSTILE)])

@@ -23,7 +23,7 @@ from microos._admin.parameters import (
 )
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._base import limits
-from microos._base.telemetry.log_record import escape_for_terminal, format_value
+from microos._base.telemetry.log_record import format_value
 from microos.errors import RejectedError, UnavailableError, UncertainError
 
 if TYPE_CHECKING:
@@ -203,9 +203,7 @@ def _make_encodable(
 def _show_event(event: Any, _: Arguments) -> Output:
     fields = {"key": event["key"], "origin": event["origin"], **event["metadata"]}
     pairs = "".join(f" {name}={format_value(value)}" for name, value in fields.items() if value)
-    yield escape_for_terminal(
-        f"{local_time(event['time'])} {event['topic']} {json_text(event['value'])}{pairs}"
-    )
+    yield f"{local_time(event['time'])} {event['topic']} {json_text(event['value'])}{pairs}"
 
 
 @operation(
@@ -328,10 +326,10 @@ def _show_failures(failures: Any, _: Arguments) -> Output:
             "payload": value,
             "trace": each["trace"],
         }
-        yield escape_for_terminal(f"{each['id']} {each['topic']}")
+        yield f"{each['id']} {each['topic']}"
         for name, text in fields.items():
             if text:
-                yield escape_for_terminal(f"  {name:9}{text}")
+                yield f"  {name:9}{text}"
     if not failures:
         yield "none"
 
