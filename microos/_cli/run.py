@@ -303,6 +303,9 @@ class ServiceProcess:
             warn_if_release_is_unchanged(self.stayed_since)
         if self.on_imported is not None:
             self.on_imported(services)
+        reloader = AppServer(
+            os.getpid(), lambda _: not stop_requests.is_reload, reloads_itself=True
+        )
         open_node = opener(
             services,
             seeds=(),
@@ -312,6 +315,7 @@ class ServiceProcess:
             client=False,
             may_share=self.may_share,
             is_dedicated_worker=True,
+            reloader=reloader if link is None else None,
         )
         server = daemon.http_server(self.http)
         reporter = _StartupReporter(services, front_end, link, self.waits_for_schedules)

@@ -143,6 +143,7 @@ def opener(
     member_dir: Path | None = None,
     agent_dir: Path | None = None,
     inherited_config: Path | None = None,
+    reloader: AppServer | None = None,
 ) -> OpenNode:
     """Validate the arguments of `open`, and return a function that opens the node.
 
@@ -154,6 +155,7 @@ def opener(
         member_dir: The data directory of the application, if this is one of its task processes.
         agent_dir: See `NodePlan.agent_dir`.
         inherited_config: See `NodePlan.inherited_config`.
+        reloader: This process, if it executes itself again to reload but has declared no server.
     """
     _require_services(services)
 
@@ -197,7 +199,7 @@ def opener(
     if not destination.needs_lookup:  # Then invalid settings can be reported right away.
         plan = _with_seeds(plan, destination.nodes or chosen.seeds, was_networked=was_networked)
     return partial(
-        _open, plan, destination, server, may_share=may_share, was_networked=was_networked
+        _open, plan, destination, server, reloader, may_share=may_share, was_networked=was_networked
     )
 
 
@@ -212,6 +214,7 @@ async def _open(  # det: closed by its own `async with`
     plan: NodePlan,
     destination: Destination,
     server: AppServer | None,
+    reloader: AppServer | None,
     make_adapter: AdapterFactory,
     *,
     may_share: bool,
@@ -246,7 +249,8 @@ async def _open(  # det: closed by its own `async with`
             claim_directory(settings.data_dir)
 
         if (settings.config.files or settings.config.url) and plan.process != "task":
-            plan = await _keep_config(stack, plan, server)
+            server = None if server is None else server.asked_once()
+            plan = await _keep_config(stack, plan, server or reloader)
 
         if may_share and not settings.client:
             from microos._hosting.shared_directory import enter_shared_directory

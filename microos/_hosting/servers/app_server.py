@@ -6,7 +6,7 @@ import os
 import signal
 import socket
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 SERVER_SIGNALS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP),
@@ -51,3 +51,14 @@ class AppServer:
     def replaces_workers(self) -> bool:
         """Whether another worker may follow this one."""
         return self.has_workers or self.reloads_itself
+
+    def asked_once(self) -> AppServer:
+        """Return a copy whose `is_stopping` repeats its first verdict, on which a node acts."""
+        verdicts: list[bool] = []
+
+        def is_stopping(registered: Collection[int]) -> bool:
+            if not verdicts:
+                verdicts.append(self.is_stopping(registered))
+            return verdicts[0]
+
+        return replace(self, is_stopping=is_stopping)

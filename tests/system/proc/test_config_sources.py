@@ -122,3 +122,38 @@ def test_new_processes_have_the_last_good_values_until_the_server_stops(machine:
 
         assert machine.serve(SITE, "gunicorn", **settings).wait(2 * TIMEOUT) != 0
         assert f"config.files: can't use {file}" in machine.log
+
+
+SERVICE = """
+import microos
+
+shop = microos.Service("shop")
+
+
+@shop.lifespan
+async def connect():
+    with open("seen", "a") as seen:
+        print(microos.current_node().config.get("limit"), file=seen)
+    yield
+"""
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_a_reload_keeps_the_last_good_values(machine: Machine, workers: int) -> None:
+    file, seen = machine.path / "shop.toml", machine.path / "seen"
+    file.write_text("limit = 5")
+    seen.touch()
+    (machine.path / "shop.py").write_text(SERVICE)
+    before = copies()
+    option = f"--workers {workers}" if workers > 1 else ""
+    server = machine.start(f"exec microos run shop:shop {option} >&2", config__files="shop.toml")
+    eventually(lambda: machine.log.count("service.ready") == workers, "the service is ready")
+
+    file.write_text("limit = 6\n=")
+    server.send_signal(signal.SIGHUP)
+    eventually(lambda: machine.log.count("service.ready") == 2 * workers, "it has reloaded")
+
+    assert seen.read_text().split() == ["5"] * 2 * workers
+    server.terminate()
+    assert server.wait(TIMEOUT) == 0
+    assert set(copies()) <= set(before)
