@@ -45,6 +45,10 @@ Settings are loaded from the following sources, with later sources taking preced
 
 Durations are in seconds, unless you add a unit as in `500ms`, `5m` or `1h`.
 
+The file is UTF-8, with or without a byte order mark, and at most 1 MiB. A path or an address is
+refused if it contains a control character, or starts or ends with a quote or a space. An empty
+secret is refused too, so unset `MICROOS_SECRET` to run without one.
+
 In Python, `Settings.local()`, `Settings.lan()` and `Settings.wan()` use only the preset and their
 arguments.
 
@@ -72,7 +76,9 @@ running cluster; install it with `pip install '.[cli]'` in a checkout of the rep
 ## Conventions
 
 - **Values** are JSON, so a string needs double quotes, as in `'"book"'`. With `--text`, values are
-  treated as plain strings instead.
+  treated as plain strings instead. `-` reads a value of up to 8 MiB from standard input.
+- **Files and standard input** are UTF-8. A piped value or password loses only a byte order mark
+  and one final line ending. An empty secret is refused, and so is a new password of several lines.
 - **Durations** accept a unit suffix, as in `500ms`, `5m`, `1h30m` or `7d`. The default unit is
   seconds.
   `--since` and `--until` accept a relative duration, an ISO 8601 timestamp or a Unix time.

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
-from pathlib import Path
 from typing import Annotated, Any
 
 from msgspec import Meta
 
 from microos._admin.short_ids import NODE_ID
 from microos._base import limits
+from microos._base.encoding.text import bare_secret, read_text
 from microos._base.timing.duration import duration_seconds
 
 PAGE_SIZE = 50
@@ -83,12 +83,17 @@ def parse_time(text: str) -> float:
     )
 
 
-def read_text(path: str) -> str:
+def file_contents(path: str) -> str:
     """Return a file's contents. This runs in the CLI, so the node needn't have the file."""
     try:
-        return Path(path).read_text().strip()
+        return read_text(path, limits.TEXT_FILE_MAX, "the file").strip()
     except OSError as error:
         raise ValueError(f"cannot read the file: {error.strerror}") from error
+
+
+def key_in_file(path: str) -> str:
+    """Return a generated secret from a file. The blanks around one are never part of it."""
+    return bare_secret(file_contents(path), "the file")
 
 
 HIDDEN = CliSyntax(hidden=True)

@@ -20,6 +20,8 @@ from typing import Any, NewType, Protocol, TypeVar
 
 import msgspec
 
+from microos._base.addresses.urls import redact_url
+
 NodeId = NewType("NodeId", str)
 """Identifies a data directory for as long as it exists: 128 random bits as 32 hex digits."""
 
@@ -124,11 +126,15 @@ def parse_address(text: str) -> Address:
     Raises:
         ValueError: If the string is malformed or the port is not between 0 and 65535.
     """
-    host, colon, port = text.rpartition(":")
-    host = host.removeprefix("[").removesuffix("]")
-    if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ValueError(f"expected HOST:PORT, got {text!r}")
-    return Address(host, int(port))
+    # A name that can never resolve, such as a list or a URL, would pass for an outage.
+    match = re.fullmatch(r"(\[)?([\w.:%-]+)(?(1)\]):([0-9]{1,5})", text)
+    if match and int(match[3]) <= 65535:
+        with suppress(ValueError):
+            if ":" in match[2]:
+                ipaddress.IPv6Address(match[2])
+            return Address(match[2], int(match[3]))
+    hint = ", which contains a space; separate addresses with commas" if " " in text else ""
+    raise ValueError(f"expected HOST:PORT, got {redact_url(text)!r}{hint}")
 
 
 class PortRange(msgspec.Struct, frozen=True):

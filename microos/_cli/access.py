@@ -5,9 +5,17 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from microos._base.encoding.text import bare_secret
 from microos._cli.derived import custom
-from microos._cli.target import CommandTarget, click, confirm, prompt_secret
-from microos.errors import RejectedError
+from microos._cli.target import (
+    CommandTarget,
+    click,
+    confirm,
+    prompt_secret,
+    secret_input,
+    usage_errors,
+)
+from microos.errors import RejectedError, UnauthorizedError
 
 
 @custom("account create")
@@ -51,6 +59,22 @@ def recover_account(target: CommandTarget, name: str) -> None:
     target.run(
         "account.recover", name=name, proof=create_recovery_proof(keyring, name, os.urandom(12))
     )
+
+
+@custom("token issue")
+def issue_token(target: CommandTarget, **options: Any) -> None:
+    data = secret_input("Secret")
+    with usage_errors():
+        secret = bare_secret(data, "Secret: standard input")
+    try:
+        target.run("token.issue", secret=secret, **options)
+    except UnauthorizedError as error:
+        # In format 6 and earlier, the hash of a piped password is that of its first line, with any
+        # byte order mark and without the blanks around it. The same input must still log in.
+        hashed = data.decode().partition("\n")[0].strip()
+        if error.reason != "invalid_client" or hashed in (secret, ""):
+            raise
+        target.run("token.issue", secret=hashed, **options)
 
 
 @custom("policy mode")

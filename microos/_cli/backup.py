@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 from microos._base.process.platform import sync_file
 from microos._cli.derived import custom
 from microos._cli.signals import signal_handlers
-from microos._cli.target import CommandTarget, click, confirm
+from microos._cli.target import CommandTarget, click, confirm, location_type
 from microos.errors import IncompleteBackupError, StorageError
 
 RESTORE_TIMEOUT = 30.0
@@ -22,6 +22,7 @@ RESTORE_TIMEOUT = 30.0
 @custom("backup")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 def backup(target: CommandTarget, file: Path, **options: Any) -> None:
+    location_type(str(file))
     # The backup would take the place of a link, a pipe or a device, instead of going through it.
     is_special = os.path.islink(file) or (os.path.exists(file) and not os.path.isfile(file))
     if is_special or str(file) == "-":

@@ -11,16 +11,19 @@ import msgspec
 
 from microos._admin.output import StderrNotice
 from microos._base import limits
+from microos._base.encoding.text import read_bytes
 from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
-from microos._cli.target import CommandTarget, click, print_json, write
+from microos._cli.target import CommandTarget, click, location_type, print_json, write
 from microos.errors import MicroosError, RejectedError, SettingsError
 
 if TYPE_CHECKING:
     from microos._contracts.document import ServiceContract
 
 source_argument = click.argument(
-    "source", type=word_type(nonempty), shell_complete=completion.services
+    "source",
+    type=lambda word: location_type(word_type(nonempty)(word)),
+    shell_complete=completion.services,
 )
 version_option = click.option(
     "--version", metavar="VERSION", help="The version to use, if SOURCE is a running service."
@@ -28,6 +31,7 @@ version_option = click.option(
 output_option = click.option(
     "--output",
     "-o",
+    type=location_type,
     metavar="FILE",
     help="Write to this file, which stays as it is if the command fails. Default: standard output.",
 )
@@ -132,7 +136,7 @@ def running_contracts(
 
 
 def _is_file(source: str) -> bool:
-    return source.endswith(".json") or ("/" in source and ":" not in source)
+    return source.lower().endswith(".json") or ("/" in source and ":" not in source)
 
 
 def is_service_name(source: str) -> bool:
@@ -143,10 +147,12 @@ def _read(path: str) -> ServiceContract:
     from microos._contracts.validation import parse_contract
 
     try:
-        with Path(path).open("rb") as file:
-            return parse_contract(file.read(limits.CONTRACT_MAX + 1), path)
+        data = read_bytes(path, limits.CONTRACT_MAX, "it")
     except OSError as error:
         raise SettingsError([f"cannot read the contract {path}: {error.strerror}"]) from None
+    except ValueError as error:
+        raise SettingsError([f"{path} is not a valid contract: {error}"]) from None
+    return parse_contract(data, path)
 
 
 def _describe_code(source: str, missing: tuple[str, ...]) -> ServiceContract:

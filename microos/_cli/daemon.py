@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from microos._base import limits
+from microos._base.encoding.text import check_location
 from microos._base.python.extras import missing_extra
 from microos._base.telemetry.log_record import record
 from microos._base.types import Address, parse_address
@@ -299,10 +300,19 @@ def _add_logging_options(parser: argparse.ArgumentParser) -> None:
     add("--json-log", action="store_true", help="log to standard output as ECS JSON")
     add(
         "--log-file",
+        type=_parse_path,
         metavar="FILE",
         help=f"also log to FILE as ECS JSON, or `{NO_FILE}` to disable the log file (default: "
         f"{LOG_FILE} in the data directory)",
     )
+
+
+def _parse_path(text: str) -> str:
+    try:
+        check_location(text, "the path")
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+    return text
 
 
 def _parse_http_address(text: str) -> Address:
@@ -343,7 +353,7 @@ def _settings_from(options: argparse.Namespace) -> dict[str, Any]:
         key: value for key, value in vars(options).items() if key in fields and value is not None
     }
     if options.join:
-        seeds = [seed.strip() for seed in ",".join(options.join).split(",")]
+        seeds = [seed.strip(" ") for seed in ",".join(options.join).split(",")]
         overrides["seeds"] = tuple(seed for seed in seeds if seed)
     if options.secret_file is not None:
         overrides["secret"] = read_secret(options.secret_file)

@@ -18,7 +18,6 @@ from __future__ import annotations
 import inspect
 import os
 import re
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from types import NoneType, UnionType
@@ -29,7 +28,9 @@ import msgspec
 from microos._admin.operations import operations
 from microos._admin.parameters import CliSyntax, parse_label
 from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter
+from microos._base import limits
 from microos._base.encoding.json_text import decode_json
+from microos._base.encoding.text import decode_text, without_line_ending
 from microos._base.ordered_set import OrderedSet
 from microos._cli import completion
 from microos._cli.groups import Command, CommandGroup
@@ -42,6 +43,8 @@ from microos._cli.target import (
     format_duration,
     global_options,
     prompt_secret,
+    read_standard_input,
+    usage_errors,
 )
 
 LOCAL_COMMANDS: dict[str, click.Command] = {}
@@ -184,10 +187,8 @@ def _check_and_confirm(
     if operation.scope.startswith("microos:config:") and "namespace" in operation.parameters:
         _require_clear_namespace()
     if operation.check:
-        try:
+        with usage_errors():
             operation.check(defaults(operation.name) | arguments)
-        except ValueError as error:
-            raise click.UsageError(str(error)) from error
     if operation.confirm:
         is_confirmed = arguments.pop("yes")
         if not is_confirmed and operation.confirm_if(arguments):
@@ -364,7 +365,9 @@ def parse_json(name: str, value: str, *, text: bool) -> Any:
         UsageError: If the value isn't valid JSON. The error message explains how to pass a string.
     """
     if value == "-":
-        value = sys.stdin.buffer.read().decode("utf-8", "surrogateescape").removesuffix("\n")
+        data = read_standard_input(limits.STANDARD_INPUT_MAX)
+        with usage_errors():
+            value = without_line_ending(decode_text(data, "standard input"))
     if text:
         return value
     try:

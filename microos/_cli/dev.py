@@ -34,6 +34,8 @@ from typing import Annotated, Any
 import msgspec
 
 from microos._admin.web.listener import BACKLOG
+from microos._base import limits
+from microos._base.encoding.text import bare_secret, read_bytes, read_text
 from microos._base.python.extras import missing_extra
 from microos._base.security.paths import is_foreign, why_untrusted
 from microos._base.types import Address
@@ -193,7 +195,7 @@ def _read_table(path: Path) -> Any:
     if problem := why_untrusted(path):
         raise SettingsError([problem])
     try:
-        return tomllib.loads(path.read_text("utf-8"))["tool"]["microos"]["dev"]
+        return tomllib.loads(read_text(path, limits.TEXT_FILE_MAX, "it"))["tool"]["microos"]["dev"]
     except (FileNotFoundError, KeyError, TypeError):
         return None
     except (OSError, ValueError) as error:
@@ -239,8 +241,8 @@ def _project_secret() -> str:
         path.touch(0o600)
         if not path.stat().st_size:
             path.write_text(generate_secret())
-        return path.read_text().strip()
-    except OSError as error:
+        return bare_secret(read_bytes(path, limits.SECRET_INPUT_MAX, "it"), "it")
+    except (OSError, ValueError) as error:
         raise SettingsError([f"cannot keep the cluster secret in {path}: {error}"]) from error
 
 

@@ -10,24 +10,28 @@ import os
 import stat
 from pathlib import Path
 
+from microos._base import limits
+from microos._base.encoding.text import bare_secret, check_location, read_bytes
 from microos._base.security.paths import why_untrusted
 from microos.errors import SettingsError
-
-SIZE_MAX = 4096
-"""The maximum number of bytes to read, which exceeds the size of any valid secret."""
 
 
 def read_secret(path: str) -> str:
     """Return the secret stored in a file.
 
     Raises:
-        SettingsError: If the file can't be read, or if other users can access it.
+        SettingsError: If the file can't be read or is empty, or if other users can access it.
     """
     try:
+        check_location(path, "the path")
         with Path(path).open("rb") as file:
             # Ask the open file, so that the permissions are those of the data that we read.
             mode = os.fstat(file.fileno()).st_mode
-            data = file.read(SIZE_MAX)
+            secret = bare_secret(read_bytes(file, limits.SECRET_INPUT_MAX, path), path)
+    except ValueError as error:
+        raise SettingsError([f"--secret-file: {error}"]) from None
+    except FileNotFoundError:  # Don't name it, because it may be the secret itself.
+        raise SettingsError(["--secret-file: no such file; pass the file's path"]) from None
     except OSError as error:
         raise SettingsError(
             [
@@ -45,4 +49,4 @@ def read_secret(path: str) -> str:
         )
     if problem := why_untrusted(Path(path)):
         raise SettingsError([f"--secret-file: {problem}"])
-    return data.decode("ascii", "replace").strip()
+    return secret

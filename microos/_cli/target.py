@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -25,6 +26,8 @@ from microos._admin.output import (
 )
 from microos._admin.parameters import parse_duration
 from microos._admin.registry import REQUIRED
+from microos._base import limits
+from microos._base.encoding.text import bare_secret, check_location, read_bytes
 from microos._base.python.fields import FieldValidationError, convert_field, setting_types
 from microos._base.security.keyring import Keyring, parse_keys
 from microos._base.telemetry.log_record import escape_line
@@ -56,7 +59,7 @@ class CommandTarget(NamedTuple):
             cluster=self.cluster,
             timeout=self.timeout,
             secret=click.get_current_context().meta[SECRET],
-            token=os.environ.get("MICROOS_TOKEN", ""),
+            token=os.environ.get("MICROOS_TOKEN", "").removeprefix("\ufeff").strip(),
         )
         *others, last = self._nodes()
         for node in others:
@@ -154,7 +157,7 @@ def configured(name: str, default: Any = "") -> Any:
     values = read_file(None, errors) | read_environment(os.environ, _SETTING_TYPES)
     if not errors and name in values:
         try:
-            return convert_field(name, _SETTING_TYPES[name], values[name]) or default
+            return convert_field(name, _SETTING_TYPES[name], values[name])
         except FieldValidationError as error:
             errors.append(str(error))
     if errors:  # The file may name a cluster, so don't carry on without it.
@@ -241,10 +244,29 @@ def format_duration(seconds: float) -> str:
     return f"{seconds:.15g}s"
 
 
+@contextmanager
+def usage_errors() -> Iterator[None]:
+    """Report a `ValueError` as invalid usage."""
+    try:
+        yield
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def location_type(text: str) -> str:
+    """Accept a path or an address, unless it has stray quotes or control characters."""
+    try:
+        check_location(text, "it")
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    return text
+
+
 def address_type(text: str) -> str:
     """Parse comma-separated addresses and paths. An empty string means the default node."""
     addresses = []
-    for address in text.split(","):
+    for entry in text.split(","):
+        address = location_type(entry.strip(" "))
         if address and "/" not in address:
             try:
                 parse_address(address)
@@ -277,7 +299,7 @@ def global_options(*, inert: bool = False) -> list[click.Option]:
         click.Option(
             ["--cluster"],
             metavar="LABEL",
-            default=partial(configured, "cluster", DEFAULT_CLUSTER),
+            default=lambda: configured("cluster") or DEFAULT_CLUSTER,
             help="Cluster label. Default: $MICROOS_CLUSTER, the one in microos.toml, or local.",
         ),
         click.Option(
@@ -322,12 +344,34 @@ def confirm(warning: str) -> None:
 
 def _store_secret(context: click.Context, _: click.Parameter, path: str | None) -> None:
     """Store the secret in the click context, so that commands don't have to pass it around."""
-    secret = configured("secret") if path is None else read_secret(path)
-    context.meta[SECRET] = secret or None
+    secret = configured("secret", None) if path is None else read_secret(path)
+    if secret is not None:
+        with usage_errors():
+            bare_secret(secret, "the cluster secret")  # An empty one must not pass for none.
+    context.meta[SECRET] = secret
+
+
+def read_standard_input(size_max: int) -> bytes:
+    """Return all of standard input, or raise `UsageError` if it is unreadable or too large."""
+    if sys.stdin is None:
+        raise click.UsageError("cannot read standard input: it is closed")
+    try:
+        with usage_errors():
+            return read_bytes(sys.stdin.buffer, size_max, "standard input")
+    except OSError as error:
+        raise click.UsageError(f"cannot read standard input: {error.strerror}") from None
+
+
+def secret_input(what: str, *, is_new: bool = False) -> bytes:
+    """Return what was typed or piped for `prompt_secret`, unchanged."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        return read_standard_input(limits.SECRET_INPUT_MAX)
+    text: str = click.prompt(what, hide_input=True, err=True, confirmation_prompt=is_new)
+    return text.encode("utf-8", "surrogateescape")
 
 
 def prompt_secret(what: str, *, is_new: bool = False) -> str:
-    """Prompt for a secret or, without a terminal, read it from the first line of standard input.
+    """Prompt for a secret or, without a terminal, read it from standard input.
 
     Secrets are never passed on the command line, because arguments are visible to every user on the
     machine.
@@ -335,15 +379,12 @@ def prompt_secret(what: str, *, is_new: bool = False) -> str:
     Args:
         is_new: Prompt twice, to catch typing errors.
     """
-    if sys.stdin.isatty():
-        text: str = click.prompt(what, hide_input=True, err=True, confirmation_prompt=is_new)
-        return text
-    line = sys.stdin.readline().strip()
-    if not line:
-        raise click.UsageError(
-            f"{what}: expected a value on standard input, but the input was empty"
-        )
-    return line
+    with usage_errors():
+        secret = bare_secret(secret_input(what, is_new=is_new), f"{what}: standard input")
+    # Nobody could type such a password, and no token has a line break.
+    if "\n" in secret or "\r" in secret:
+        raise click.UsageError(f"{what}: standard input has several lines; pass only one")
+    return secret
 
 
 def print_json(value: Any) -> None:

@@ -17,6 +17,7 @@ from msgspec import Meta
 import microos.errors
 from microos._base import limits
 from microos._base.encoding.json_text import decode_json
+from microos._base.encoding.text import decode_text
 from microos._base.values.schemas import (
     NUMBER_CONSTRAINTS,
     ONE_SCHEMA,
@@ -116,7 +117,7 @@ def parse_contract(data: bytes, source: str) -> ServiceContract:
     try:
         if len(data) > limits.CONTRACT_MAX:
             raise ValueError(f"it is larger than {limits.CONTRACT_MAX} bytes")
-        return check_contract(decode_json(data, dict[str, Any]))
+        return check_contract(decode_json(decode_text(data, "it").encode(), dict[str, Any]))
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         problem = f"{source} is not a valid contract: {error}"
         raise SettingsError([f"{problem}; write it again with `microos schema`"]) from None

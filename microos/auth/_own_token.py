@@ -16,11 +16,13 @@ from math import inf
 import trio
 
 from microos._base.concurrency.resettable_event import ResettableEvent
+from microos._base.encoding.text import bare_secret
 from microos._base.security.access import Identity, acts_for_itself
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos.auth._issuer import TokenIssuer
 from microos.auth._log import AuthLog
+from microos.auth._messages import StoredAccount
 from microos.auth._secrets import AccountCredentials, SecretChecker
 from microos.auth._tokens import UnknownKeyError
 from microos.errors import MicroosError, RejectedError, UnauthorizedError, UnavailableError
@@ -114,14 +116,23 @@ class ServiceToken:
     async def _issue(self) -> tuple[Identity, str]:
         """Return the identity of a new token, and the token's bound copy."""
         settings = self._settings
-        # With an address of its own, the renewal isn't delayed by anyone else's wrong guesses.
-        credentials = AccountCredentials(
-            settings.client_id, settings.client_secret, address="auth.client_secret"
-        )
-        account = await self._secrets.authenticate(credentials)
+        secret = bare_secret(settings.client_secret, "auth.client_secret")
+        try:
+            account = await self._authenticate(secret)
+        except UnauthorizedError:
+            if secret == settings.client_secret:
+                raise
+            # A program may have created the account from the same text, line ending included.
+            account = await self._authenticate(settings.client_secret)
         token = await self._issuer.issue(account, settings.scopes or None)
         call_token = await self._issuer.bind(token.access_token)
         return await self._issuer.verify(token.access_token), call_token
+
+    async def _authenticate(self, secret: str) -> StoredAccount:
+        # With an address of its own, the renewal isn't delayed by anyone else's wrong guesses.
+        name = self._settings.client_id
+        credentials = AccountCredentials(name, secret, address="auth.client_secret")
+        return await self._secrets.authenticate(credentials)
 
     def revalidate(self) -> None:
         """Replace the token if it has been invalidated, or if its account has gained scopes."""

@@ -23,6 +23,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
+from microos._base.encoding.text import check_location
 from microos._base.python.arguments import require_str
 from microos.errors import MicroosError
 
@@ -338,6 +339,7 @@ def open_backend(url: str, threads: int) -> DatabaseBackend:
         ValueError: If the URL is invalid, or no backend supports its scheme.
         ImportError: If the backend's driver isn't installed.
     """
+    check_location(url, "the database URL")
     scheme_with_driver, separator, _ = url.partition("://")
     # Without a separator, all we have is the URL itself, which mustn't appear in an error message.
     scheme = scheme_with_driver.partition("+")[0] if separator else ""

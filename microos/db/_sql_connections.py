@@ -27,6 +27,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from inspect import signature
 from typing import Any
 
+from microos._base.encoding.text import check_location
 from microos._base.failures import postgresql_commits as commits
 from microos._base.failures.engine_errors import is_rejected_login
 from microos._base.python.extras import missing_extra
@@ -525,6 +526,8 @@ def _code_of(error: BaseException | None) -> str | int | None:
 
 def _parse_url(original: str | sa.URL) -> sa.URL:
     """Validate a URL, and replace its driver with ours."""
+    if isinstance(original, str):  # An outbox's URL doesn't pass through `open_backend`.
+        check_location(original, "the database URL")
     scheme = original.drivername if isinstance(original, sa.URL) else original.partition("://")[0]
     kind = scheme.partition("+")[0]
     kind = ALIASES.get(kind, kind)

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
+from microos._base.encoding.text import check_location
 from microos._base.telemetry.background_sender import BackgroundSender, drain, flush
 from microos._base.telemetry.identity import identity
 from microos._base.telemetry.log_record import LogRecord, safe_str
@@ -252,7 +253,8 @@ def setup(
             the limit.
 
     Raises:
-        ValueError: If `level` is unknown or `rate_max` is not positive.
+        ValueError: If `level` is unknown, `rate_max` is not positive, or `file` has stray quotes or
+            control characters.
         OSError: If the file can't be opened for writing.
     """
     from microos.log._reconfiguration import guard_configuration  # This loads `logging.config`.
@@ -260,6 +262,8 @@ def setup(
     root_level = level if isinstance(level, int) else level_number(level)
     if not rate_max > 0.0:  # This rejects NaN too.
         raise ValueError(f"rate_max must be positive (or math.inf for no limit), got {rate_max}")
+    if file is not None:
+        check_location(os.fspath(file), "the path of the log file")
 
     with _setup_lock:
         # Close the previous outputs first, or their lock would keep us from reopening the file.

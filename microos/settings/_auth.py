@@ -6,12 +6,14 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from microos._base.encoding.text import bare_secret
 from microos._base.python.fields import DURATION, SECRET, URL, Section
 from microos._base.types import is_secure_url
+from microos.settings._types import Location
 
 _TokenTtl = Annotated[float, DURATION, Meta(ge=1.0, le=3600.0)]
 _LoginTtl = Annotated[float, DURATION, Meta(ge=60.0, le=366 * 24 * 3600.0)]
-_Issuer = Annotated[str, URL, Meta(pattern="^(https?://[^?#]+)?$")]
+_Issuer = Annotated[Location, URL, Meta(pattern="^(https?://[^?#]+)?$")]
 _Password = Annotated[str, SECRET]
 
 
@@ -30,8 +32,8 @@ class AuthSettings(Section, frozen=True, kw_only=True):
     """
 
     client_secret: _Password = ""
-    """The service account's secret, usually set with MICROOS_AUTH__CLIENT_SECRET. It is never
-    printed.
+    """The service account's secret, usually set with MICROOS_AUTH__CLIENT_SECRET. It is required
+    with `client_id`, and never printed. A byte order mark and a final line ending are ignored.
     """
 
     scopes: tuple[str, ...] = ()
@@ -66,7 +68,7 @@ class OidcSettings(Section, frozen=True, kw_only=True):
         ('scope', 'scp')
     """
 
-    issuer: str = ""
+    issuer: Location = ""
     """The provider's issuer URL, exactly as it appears in the `iss` claim. It must use HTTPS unless
     it is a loopback address. If empty, only the cluster's own tokens are accepted.
     """
@@ -103,6 +105,15 @@ class OidcSettings(Section, frozen=True, kw_only=True):
     """Additional NAME=VALUE parameters for the console's authorization request, such as `scope`,
     `audience` or `resource`. The default scope is `openid`.
     """
+
+
+def validate_auth(auth: AuthSettings) -> Iterator[str]:
+    """Yield an error if the service account lacks its secret."""
+    if auth.client_id:
+        try:
+            bare_secret(auth.client_secret, "the secret of auth.client_id")
+        except ValueError as error:
+            yield f"auth.client_secret: {error}"
 
 
 def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:

@@ -5,7 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base.python.fields import SECRET, PresetOnly, Section
-from microos.settings._types import Seconds, Url
+from microos.settings._types import Location, Seconds, Url
 
 _Assignment = Annotated[str, Meta(pattern=r"^[^.=]+(\.[^.=]+)*=")]
 _Assignments = Annotated[tuple[_Assignment, ...] | None, SECRET]
@@ -32,7 +32,7 @@ class ConfigSettings(Section, frozen=True, kw_only=True):
     those of the default namespace field by field, and the process's config writes go to it.
     """
 
-    files: tuple[str, ...] = ()
+    files: tuple[Location, ...] = ()
     """TOML, JSON or YAML files that contain config documents. The files are reloaded when they
     change. Later files override earlier ones, and documents stored in the cluster override all
     files. YAML requires the `yaml` extra.

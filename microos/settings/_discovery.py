@@ -4,7 +4,7 @@ import ipaddress
 from collections.abc import Iterator
 
 from microos._base.python.fields import Section
-from microos.settings._types import Seconds
+from microos.settings._types import Location, Seconds
 
 
 class DiscoverySettings(Section, frozen=True, kw_only=True):
@@ -16,7 +16,7 @@ class DiscoverySettings(Section, frozen=True, kw_only=True):
         ('10.0.2.0/24',)
     """
 
-    allowed_networks: tuple[str, ...] = ()
+    allowed_networks: tuple[Location, ...] = ()
     """The IP addresses or CIDR networks in which an instance must lie, unless an administrator
     registered it. By default, only administrators can register instances.
     """

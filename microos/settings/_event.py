@@ -7,9 +7,10 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base.python.fields import SECRET, Section
+from microos.settings._types import Location
 
 _Backend = Annotated[
-    str,
+    Location,
     SECRET,
     Meta(
         pattern="^(kafkas?://.+)?$",

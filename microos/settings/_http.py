@@ -4,7 +4,7 @@ import ipaddress
 from collections.abc import Iterator
 
 from microos._base.python.fields import Section
-from microos.settings._types import Seconds
+from microos.settings._types import Location, Seconds
 
 
 class HttpSettings(Section, frozen=True, kw_only=True):
@@ -16,7 +16,7 @@ class HttpSettings(Section, frozen=True, kw_only=True):
         ('10.0.1.0/24',)
     """
 
-    trusted_proxies: tuple[str, ...] = ("127.0.0.1", "::1")
+    trusted_proxies: tuple[Location, ...] = ("127.0.0.1", "::1")
     """The IP addresses or CIDR networks of your reverse proxies and load balancers. Login limits
     use the client address that these proxies append to `X-Forwarded-For`; that header and
     `X-Forwarded-Proto` are ignored from anyone else. A Unix socket counts as 127.0.0.1.

@@ -8,14 +8,14 @@ from msgspec import Meta
 
 from microos._base import limits
 from microos._base.python.fields import SECRET, PresetOnly, Section
-from microos.settings._types import Seconds
+from microos.settings._types import Location, Seconds
 
 _Rate = Annotated[int, Meta(ge=64 * limits.KIB, le=1 << 40)]
 _Memory = Annotated[int, Meta(ge=limits.MIB, le=1 << 40)]
 _Staleness = Annotated[float, Meta(ge=0.1, le=3600.0)]
 _Quota = Annotated[int, Meta(ge=limits.KIB, le=limits.KV_DURABLE_QUOTA_MAX)]
-_KvBackend = Annotated[str, SECRET]
-_KvBackends = Annotated[tuple[str, ...], SECRET]
+_KvBackend = Annotated[Location, SECRET]
+_KvBackends = Annotated[tuple[Location, ...], SECRET]
 
 
 class KvSettings(Section, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from msgspec.structs import asdict, force_setattr, replace
 from microos._base import limits
 from microos._base.addresses.urls import redact_urls
 from microos._base.python.fields import (
+    LOCATION,
     SECRET,
     FieldValidationError,
     Section,
@@ -42,7 +43,7 @@ from microos._base.types import (
     parse_port_range,
 )
 from microos.errors import SettingsError
-from microos.settings._auth import AuthSettings, OidcSettings, validate_oidc
+from microos.settings._auth import AuthSettings, OidcSettings, validate_auth, validate_oidc
 from microos.settings._config import ConfigSettings
 from microos.settings._discovery import DiscoverySettings, validate_discovery
 from microos.settings._event import EventSettings, validate_event
@@ -66,6 +67,7 @@ from microos.settings._sources import (
 from microos.settings._sync import SyncSettings, validate_sync
 from microos.settings._task import TaskSettings
 from microos.settings._trace import TraceSettings
+from microos.settings._types import Location
 
 _SEEDS_MAX = 64
 
@@ -94,14 +96,14 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
     configured name, because all of an application's workers share the same settings.
     """
 
-    bind: str = ":0"
+    bind: Location = ":0"
     """The IP address and port to listen on, for both TCP and UDP. Port 0 picks any free port. With
     a range such as `10.0.0.5:7950-7959`, each process takes the first free port, so that several
     workers can share the setting. Without an IP address, as in `:7946`, the node listens on the
     local address that routes to its seeds, or on 127.0.0.1 if it has no seeds or no secret.
     """
 
-    advertise: str = ""
+    advertise: Location = ""
     """The IP address and port to advertise to other nodes. Set this if the node is reachable at a
     different address than `bind`, for example behind NAT. A node that is bound to 0.0.0.0 or `[::]`
     defaults to the local address that routes to its seeds. If the port is 0 or omitted, the bound
@@ -109,12 +111,12 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
     at the same offset.
     """
 
-    seeds: tuple[str, ...] = ()
+    seeds: tuple[Location, ...] = ()
     """The HOST:PORT addresses of the seed nodes, which are contacted to join the cluster. Use the
     same list on every node. Without seeds, `node` or `data_dir` names the cluster.
     """
 
-    node: str = ""
+    node: Location = ""
     """A running node whose cluster to join, as HOST:PORT or as the path of its data directory, or a
     comma-separated list of them. A process that has no seeds joins it as a client, and fails if it
     isn't running. The `microos` command connects to it.
@@ -152,7 +154,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
     ignore `bootstrap`. A client without seeds joins the node that is running in `data_dir`.
     """
 
-    data_dir: Path | None = None
+    data_dir: Annotated[Path | None, LOCATION] = None
     """The directory for the node's identity, Raft log and snapshots. If unset, this state is kept
     in memory and the node joins as a new member after each restart. An application's workers can
     share the directory; they are clients of its one member, usually the agent, which uses the
@@ -321,6 +323,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         return [
             *_validate_node(self),
             *validate_event(self.event),
+            *validate_auth(self.auth),
             *validate_oidc(self.oidc, self.auth.issuer),
             *validate_http(self.http),
             *validate_gossip(self.gossip),

@@ -10,7 +10,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeGuard, get_origin
 
-from microos._base.python.fields import TABLES, SourcedValue, flat_items
+from microos._base import limits
+from microos._base.encoding.text import read_text
+from microos._base.python.fields import LOCATION, TABLES, SourcedValue, flat_items, has_mark
 
 DEFAULT_FILE = Path("microos.toml")
 """The default settings file, read from the working directory if it exists."""
@@ -45,13 +47,17 @@ def read_file(path: Path | str | None, errors: list[str]) -> dict[str, SourcedVa
         return {}
 
     try:
-        items = [*flat_items(tomllib.loads(file.read_text(encoding="utf-8")), str(file))]
+        text = read_text(file, limits.TEXT_FILE_MAX, "it")
+        items = [*flat_items(tomllib.loads(text), str(file))]
         mode = file.stat().st_mode & 0o777
     except OSError as error:
         errors.append(f"settings file {file}: cannot be read: {error.strerror}")
         return {}
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError, RecursionError) as error:
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
         errors.append(f"settings file {file}: invalid TOML: {error}")
+        return {}
+    except ValueError as error:
+        errors.append(f"settings file {file}: {error}")
         return {}
 
     values = dict(items)
@@ -154,9 +160,11 @@ def _setting_variables(environment: Mapping[str, str]) -> list[str]:
 def _parse_variable(name: str, text: str, types: Mapping[str, Any]) -> Any:
     """Split a list at its commas, and read an empty optional setting as unset."""
     if name in (*TABLES, _CONFIG_VALUES) or get_origin(types.get(name)) is tuple:
-        items = [item.strip() for item in text.split(",")]
+        # A path or an address keeps its control characters, so that it is refused.
+        blanks = " " if has_mark(types.get(name), LOCATION) else None
+        items = [item.strip(blanks) for item in text.split(",")]
         return tuple(item for item in items if item)
-    if name in ("data_dir", "secret", "shutdown.drain_timeout", "shutdown.grace_period"):
+    if name in ("data_dir", "shutdown.drain_timeout", "shutdown.grace_period"):
         return text or None
     return text
 

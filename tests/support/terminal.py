@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from io import BytesIO, StringIO, TextIOWrapper
+from io import BytesIO, TextIOWrapper
 from typing import Any
 
 import pytest
@@ -27,7 +27,9 @@ class Output(BytesIO):
             raise KeyboardInterrupt
 
 
-def microos(*arguments: str, input: str = "", lines: int | None = None, **variables: Any) -> Ended:
+def microos(
+    *arguments: str, input: str | bytes = "", lines: int | None = None, **variables: Any
+) -> Ended:
     """Run one command and return its exit code and output.
 
     Args:
@@ -43,7 +45,8 @@ def microos(*arguments: str, input: str = "", lines: int | None = None, **variab
             patch.delenv(name)
         for name, value in variables.items():
             patch.setenv(name, value)
-        patch.setattr(sys, "stdin", StringIO(input))
+        data = input.encode() if isinstance(input, str) else input
+        patch.setattr(sys, "stdin", TextIOWrapper(BytesIO(data)))
         patch.setattr(sys, "stdout", output)
         patch.setattr(sys, "stderr", errors)
         code = run(arguments)

@@ -247,7 +247,7 @@ async def issue(
     node: Node,
     name: Annotated[AccountName, CliSyntax(metavar="ACCOUNT", complete="accounts")],
     *,
-    secret: Annotated[Secret, CliSyntax(prompt="Secret")],
+    secret: Annotated[Secret, HIDDEN],
     scopes: Scopes | None = None,
     ttl: Ttl | None = None,
     audience: Annotated[Strings, CliSyntax(metavar="SERVICE")] = (),

@@ -262,8 +262,17 @@ def _rejection(
     )
 
 
+def _require_a_secret(arguments: Arguments) -> None:
+    # A secret is masked from now on, so nobody would notice what `echo "$UNSET"` has stored.
+    if arguments["secret"] and arguments["value"] == "":
+        raise ValueError(
+            "the secret is empty; check the variable, file or command that provides it"
+        )
+
+
 @operation(
     "config.set",
+    check=_require_a_secret,
     scope="microos:config:write",
     scope_for=admin_if_built_in("microos:config:write"),
     http="PUT /config/{path}",

@@ -48,7 +48,7 @@ UNITS = {
 
 
 def _parse_size(text: str) -> int:
-    number = text.rstrip("BKMGibkmg")
+    number = text.rstrip("BKMGIbkmgi")
     unit = text[len(number) :].lower() or "b"
     sizes = {name.lower(): size for name, size in UNITS.items()}
     if not number.isdecimal() or unit not in sizes:

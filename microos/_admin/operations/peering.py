@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from microos._admin.output import Output, StderrNotice, if_empty, table
-from microos._admin.parameters import CliSyntax, read_text
+from microos._admin.parameters import CliSyntax, file_contents, key_in_file
 from microos._admin.registry import GROUPS, Arguments, operation
 from microos._base import limits
 from microos._base.security.access import ADMIN, EXPORT_PREFIX, EXPORT_SERVICE, EXPORT_TOPIC
@@ -29,7 +29,7 @@ Services = Annotated[_Names, CliSyntax("--service", "SERVICE")]
 FailoverServices = Annotated[_Names, CliSyntax("--failover", "SERVICE")]
 Topics = Annotated[_Names, CliSyntax("--topic", "PATTERN")]
 Certificates = Annotated[
-    str, Meta(max_length=256 * limits.KIB), CliSyntax("--ca-file", "FILE", read_text)
+    str, Meta(max_length=256 * limits.KIB), CliSyntax("--ca-file", "FILE", file_contents)
 ]
 
 
@@ -121,7 +121,7 @@ async def add(
     credential: Annotated[
         str,
         Meta(max_length=limits.ACCOUNT_STRING_LENGTH),
-        CliSyntax("--credential-file", "FILE", read_text),
+        CliSyntax("--credential-file", "FILE", key_in_file),
     ] = "",
     services: Services = (),
     failover: FailoverServices = (),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Struct
 
 from microos._admin.output import if_empty
-from microos._admin.parameters import CliSyntax, ServiceName, Ttl, read_text
+from microos._admin.parameters import CliSyntax, ServiceName, Ttl, key_in_file
 from microos._admin.registry import Arguments, operation
 from microos._base.security.access import REGISTER_PREFIX
 from microos._node.internals import features_of
@@ -50,7 +50,7 @@ async def register(
     subscriptions: Annotated[
         tuple[HttpSubscription, ...], CliSyntax("--subscription", "JSON", json.loads)
     ] = (),
-    secret: Annotated[str, CliSyntax("--webhook-secret-file", "FILE", read_text)] = "",
+    secret: Annotated[str, CliSyntax("--webhook-secret-file", "FILE", key_in_file)] = "",
     timeout: float,
 ) -> RegisteredInstance:
     """Register an instance of an HTTP service.

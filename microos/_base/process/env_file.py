@@ -13,9 +13,10 @@ import re
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from pathlib import Path
 from types import ModuleType
 
+from microos._base import limits
+from microos._base.encoding.text import decode_text, read_bytes
 from microos._base.process.test_runs import RunOrigin
 
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
@@ -32,10 +33,14 @@ def env_files(run: RunOrigin) -> list[dict[str, str]]:
     files = []
     for directory in _searched_directories(run.directory):
         path = os.path.join(directory, ".env")
-        with suppress(OSError):
+        with suppress(OSError, ValueError):
             # It may also be a virtual environment, or a pipe that would block us.
             if os.path.isfile(path) and os.path.getmtime(path) < run.time:
-                text = Path(path).read_text("utf-8-sig", "replace")
+                # The file isn't ours to refuse, and a comment in another encoding mustn't hide the
+                # application's engines from the tests' isolation.
+                with open(path, "rb") as file:
+                    data = read_bytes(file, limits.TEXT_FILE_MAX, path)
+                text = decode_text(data, path, errors="replace")
                 files.append(parse_env_file(text, os.environ))
     return files
 

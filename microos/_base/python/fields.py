@@ -25,6 +25,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 
 from microos._base.addresses.urls import redact_url
+from microos._base.encoding.text import check_location
 from microos._base.timing.duration import duration_seconds
 
 SECRET = msgspec.Meta(extra={"secret": True})
@@ -32,6 +33,9 @@ SECRET = msgspec.Meta(extra={"secret": True})
 
 URL = msgspec.Meta(extra={"url": True})
 """Marks a URL, which is treated as a secret if it has userinfo, a token or a query."""
+
+LOCATION = msgspec.Meta(extra={"location": True})
+"""Marks a path or an address, which is refused if it has stray quotes or control characters."""
 
 DURATION = msgspec.Meta(extra={"duration": True})
 """Marks a field in seconds, which also accepts a string with a unit, such as `500ms`."""
@@ -180,7 +184,9 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
             expected type and the value.
     """
     value = given.value
-    if isinstance(value, str) and _is_duration(kind):
+    if has_mark(kind, LOCATION):
+        _check_locations(f"{name}{given.where}", value)
+    if isinstance(value, str) and has_mark(kind, DURATION):
         seconds = duration_seconds(value)
         if seconds is not None:
             value = seconds
@@ -191,6 +197,16 @@ def convert_field(name: str, kind: Any, given: SourcedValue) -> Any:
         raise FieldValidationError(
             f"{name}{given.where}: expected {describe_type(kind)}, got {shown}"
         ) from None
+
+
+def _check_locations(field: str, value: Any) -> None:
+    items = value if isinstance(value, list | tuple) else [value]
+    for number, item in enumerate(items, 1):
+        if isinstance(item, str | Path):
+            try:
+                check_location(str(item), f"item {number}" if len(items) > 1 else "the value")
+            except ValueError as error:
+                raise FieldValidationError(f"{field}: {error}") from None
 
 
 def closest_name(name: str, names: Iterable[str], *, cutoff: float = 0.6) -> str:
@@ -226,8 +242,9 @@ def is_secret(kind: Any, value: object = "") -> bool:
     return URL in marks and redact_url(str(value)) != str(value)
 
 
-def _is_duration(kind: Any) -> bool:
-    return kind is DURATION or any(map(_is_duration, get_args(kind)))
+def has_mark(kind: Any, mark: msgspec.Meta) -> bool:
+    """Return whether a type, or that of its items, is annotated with `mark`."""
+    return kind is mark or any(has_mark(part, mark) for part in get_args(kind))
 
 
 def describe_type(kind: Any) -> str:
@@ -267,7 +284,7 @@ def _describe_range(meta: msgspec.Meta) -> str:
 
 
 def _as_path(kind: type, value: Any) -> Any:
-    if isinstance(value, str | Path) and str(value).strip() and "\0" not in str(value):
+    if isinstance(value, str | Path) and str(value):
         # No shell expands the `~` in a settings file, a systemd unit or a Dockerfile.
         return Path(os.path.expanduser(value))
     raise TypeError("not a path")

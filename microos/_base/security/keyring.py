@@ -42,6 +42,7 @@ from typing import Any
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
+from microos._base.encoding.text import bare_secret
 from microos._base.types import BootId
 from microos.errors import RemoteProtocolError
 
@@ -72,7 +73,8 @@ def parse_keys(secret: str) -> tuple[bytes, ...]:
         ValueError: If the secret is invalid. The message is a single line and never includes any
             part of the secret.
     """
-    parts = [part.strip() for part in secret.split(",")]
+    # Neither encoding of a key has blanks, so those around one can't be part of it.
+    parts = [part.strip() for part in bare_secret(secret, "the value").split(",")]
     if len(parts) > limits.KEYS_MAX:
         raise ValueError(f"expected at most {limits.KEYS_MAX} keys, got {len(parts)}")
     position_of: dict[int, int] = {}

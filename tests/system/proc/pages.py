@@ -160,7 +160,7 @@ class Page:
         async def invoke() -> BaseException | None:
             # Keep the event loop running for the node's handlers.
             ended = await asyncio.to_thread(
-                CliRunner().invoke, cli, shlex.split(arguments), input=2 * PASSWORD
+                CliRunner().invoke, cli, shlex.split(arguments), input=PASSWORD
             )
             if variable is not None:
                 os.environ[variable] = ended.stdout.strip()

@@ -47,7 +47,9 @@ def microos(
         monkeypatch.setenv("MICROOS_CLUSTER", CLUSTER)
         monkeypatch.setenv("MICROOS_TOKEN", token)
         monkeypatch.setenv("MICROOS_SECRET", secret)
-        monkeypatch.setattr("sys.stdin", io.StringIO(text))
+        if not secret:
+            monkeypatch.delenv("MICROOS_SECRET")
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
         code = run(line.split())
         printed = capsys.readouterr()
         return f"{code} {printed.out}{printed.err}" if code else printed.out.rstrip("\n")

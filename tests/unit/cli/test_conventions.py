@@ -62,9 +62,9 @@ def no_node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
     monkeypatch.setattr(CommandTarget, "client", client)
     monkeypatch.setenv("MICROOS_SECRET", "A" * 43 + "=")
-    monkeypatch.setattr(sys, "stdin", io.StringIO("secret\n" * 9))
+    monkeypatch.setattr("microos._cli.target.read_standard_input", lambda _: b"secret\n")
     monkeypatch.chdir(tmp_path)
-    Path("1").touch()
+    Path("1").write_text("1")
 
 
 def required_arguments(words: str) -> list[str]:

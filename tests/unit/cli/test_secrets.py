@@ -36,8 +36,10 @@ def test_a_file_that_other_users_can_access_is_rejected(tmp_path: Path, mode: in
 
 
 def test_a_missing_file_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match=r"cannot read .*/nothing: No such file"):
-        read_secret(str(tmp_path / "nothing"))
+    with pytest.raises(SettingsError, match="no such file") as caught:
+        read_secret(str(tmp_path / format_key(A)))
+
+    assert format_key(A) not in str(caught.value)
 
 
 def test_keygen_prints_a_valid_secret(capsys: pytest.CaptureFixture[str]) -> None:

@@ -304,7 +304,6 @@ def test_secret_is_not_shown() -> None:
     with pytest.raises(SettingsError) as caught:
         Settings(secret=KEY.encode()).validate()  # type: ignore[arg-type]
     assert str(caught.value) == "secret: expected a string or None, got an invalid value (redacted)"
-    assert Settings.load(None, {"MICROOS_SECRET": ""}).secret is None
 
 
 WAYS: dict[str, Callable[..., Settings]] = {
@@ -393,7 +392,7 @@ def test_section_can_be_given_as_an_object() -> None:
 @pytest.mark.slow
 @given(
     name=TEXT,
-    directory=st.none() | TEXT.filter(bool).map(Path),
+    directory=st.none() | TEXT.map(lambda text: Path(f"/{text}x")),
     seeds=st.lists(st.integers(1, 65535), unique=True, max_size=3),
     ttl=st.floats(12.0, 1e9),
     wait=st.floats(0.0),
