@@ -25,7 +25,7 @@ from microos._base import limits
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._node.internals import features_of
 from microos.errors import RejectedError
-from microos.integrations.celery import _routing
+from microos.integrations.celery._beat_identity import SCHEDULER_PREFIX, SERVICE, Identity, queue_of
 from microos.integrations.celery._cluster import logger
 from microos.integrations.celery._routing import DEFAULT_QUEUE, as_word, function_name, usable_name
 from microos.task._commands import ReportedEntry
@@ -34,11 +34,6 @@ from microos.task._record import FINISHED, TIME_MAX
 from microos.task._summary import ScheduleStatus
 
 T = TypeVar("T")
-
-SERVICE = f"{_routing.SERVICE}.beat"
-
-SCHEDULER_PREFIX = "scheduler@"
-"""Precedes the application's name in that of its scheduler's election and record."""
 
 REPORT_INTERVAL = 30.0
 """Seconds between two reports of a scheduler that has nothing to send."""
@@ -52,14 +47,17 @@ TIMEOUT = 10.0
 class Entries:
     """What the cluster knows of one scheduler's entries. Only the scheduler's thread uses this."""
 
-    def __init__(self, app: Any, election: str) -> None:
+    def __init__(self, app: Any, identity: Identity) -> None:
         self._app = app
-        self._election = election
-        self._own = ReportedEntry(election, "", "", 0.0, 0.0)
+        self._identity = identity
+        self._election = identity.election
+        self._own = ReportedEntry(identity.election, "", "", 0.0, 0.0)
         """The record of the scheduler itself, whose next tick is its next report."""
         self._stored: dict[str, ReportedEntry] = {}
         self._ticks: dict[str, ReportedEntry] = {}
         """The entries that have ticked since the last report."""
+        self._predecessors: dict[str, dict[str, ReportedEntry]] = {}
+        """The records of the schedulers that had one of our queues, by election and name."""
         self._translated: dict[str, ScheduleStatus] = {}
         """The cron schedules as which format 6 and earlier stored entries, by name."""
         self._clock_offset = 0.0
@@ -75,10 +73,17 @@ class Entries:
         """Read what earlier terms have reported. `scheduler` is the name of its class."""
         reading = _in_node(lambda inspector: inspector.summarize_all(TIMEOUT))
         self._clock_offset = reading.now - time.time()
-        self._own = replace(self._own, expression=_text(scheduler))
+        self._own = replace(self._own, expression=_text(scheduler + self._identity.claims_text))
+        self._predecessors = {
+            each.name: {}
+            for each in reading.schedules
+            if each.name == each.scheduler != self._election
+            and self._identity.overlaps(each.expression)
+        }
+        records = self._predecessors | {self._election: self._stored}
         for each in reading.schedules:
-            if each.scheduler == self._election:
-                self._stored[each.name] = ReportedEntry(
+            if each.scheduler in records:
+                records[each.scheduler][each.name] = ReportedEntry(
                     *(each.name, each.expression, each.timezone, each.last_tick, each.next_tick),
                     function=each.function,
                     last_run=re.sub(r":\d+$", "", each.last_run),  # That would be a retry.
@@ -86,15 +91,17 @@ class Entries:
                 )
             elif not each.scheduler and each.name.startswith(f"{SERVICE}."):
                 self._translated[each.name] = each
-        # `doctor` must hear even of a scheduler that has never managed to start.
-        if self._stored.pop(self._election, None) is None:
+        # `doctor` must hear even of a scheduler that has never managed to start, and a successor
+        # of its claims.
+        own = self._stored.pop(self._election, None)
+        if own is None or own.expression != self._own.expression:
             self._write([self._heartbeat()])
 
     def restore(self, scheduler: Any) -> None:
         """Give the entries the last ticks that the cluster knows, and store the new entries'."""
         unsent = []
         for entry in scheduler.schedule.values():
-            if stored := self._stored.get(self._name_of(entry)):
+            if stored := self._previous(entry):
                 last_tick = stored.last_tick
             elif cron := self._translated.get(_translated_name(entry)):
                 last_tick = _last_tick_of(cron, entry)
@@ -114,11 +121,12 @@ class Entries:
         Neither part would do alone. A custom entry may never change its `last_run_at`, and a crash
         can keep the previous ID from reaching the cluster.
         """
-        name = self._name_of(entry)
-        previous = self._ticks.get(name) or self._stored.get(name)
+        previous = self._previous(entry)
+        # The election would tell namesakes' first ticks apart too, but a release may change it.
         last_run = previous.last_run if previous else ""
+        origin = last_run or f"{entry.task}/{queue_of(self._app, entry.task, entry.options)}"
         milliseconds = int(_timestamp(entry.last_run_at) * 1000)  # Some databases keep no more.
-        return str(uuid5(NAMESPACE_URL, f"{name}/{milliseconds}/{last_run}"))
+        return str(uuid5(NAMESPACE_URL, f"{self._app.main}/{entry.name}/{milliseconds}/{origin}"))
 
     def note_tick(self, entry: Any, id: str, has_failed: bool) -> None:
         """Have the next report include a task that has been sent, or has failed to be."""
@@ -161,6 +169,11 @@ class Entries:
         changed = [each for name, each in current.items() if each != self._stored.get(name)]
         translated = [name for name in map(_translated_name, entries) if name in self._translated]
         self._write(changed, translated)
+        # Only now can we do without them. A scheduler's own record leads to the others, so it
+        # goes last.
+        for election, records in self._predecessors.items():
+            self._write([], [*(name for name in records if name != election), election])
+        self._predecessors = {}
 
     def _heartbeat(self) -> ReportedEntry:
         now = time.time() + self._clock_offset  # `doctor` compares it with the cluster's clock.
@@ -186,10 +199,19 @@ class Entries:
     def _name_of(self, entry: Any) -> str:
         return record_name(self._election, entry.name)
 
+    def _previous(self, entry: Any) -> ReportedEntry | None:
+        """Return an entry's latest record, which may be a predecessor's."""
+        name = self._name_of(entry)
+        found = [self._stored.get(name)]
+        for election, records in self._predecessors.items():
+            found.append(records.get(record_name(election, entry.name)))
+        latest = max(filter(None, found), key=lambda each: each.last_tick, default=None)
+        return self._ticks.get(name) or latest
+
     def _describe(self, entry: Any) -> ReportedEntry:
         name = self._name_of(entry)
         schedule = getattr(entry, "schedule", None)
-        previous = self._ticks.get(name) or self._stored.get(name)
+        previous = self._previous(entry)
         return ReportedEntry(
             name,
             _text(_expression_of(schedule)),

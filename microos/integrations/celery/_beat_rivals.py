@@ -1,9 +1,8 @@
-"""Reports the periodic tasks that never run, because another application has the same election.
+"""Reports the periodic tasks that never run, because another application shares the scheduler.
 
-An election is named after its application, but many are called `tasks` or `config`. Whatever else
-tells two of them apart, such as their tasks, their entries or their paths, also changes with a
-release. If it were part of the name, a rolling deployment would run two schedulers, and repeat
-ticks. So we only compare those things, and complain once a difference has outlasted a deployment.
+Two applications with one name and a common queue look like two releases of one, which must not
+schedule at once. So we compare their entries and tasks, and complain once a difference has
+outlasted a deployment.
 """
 
 from __future__ import annotations
@@ -15,9 +14,11 @@ from textwrap import wrap
 from typing import Any
 
 from microos import blocking
+from microos._base import limits
 from microos._hosting.deployment_checks import sample_task_names, share_most_tasks
 from microos.errors import MicroosError
-from microos.integrations.celery._beat_entries import SERVICE, record_name, stored_function
+from microos.integrations.celery._beat_entries import record_name, stored_function
+from microos.integrations.celery._beat_identity import SERVICE, Identity
 from microos.integrations.celery._cluster import logger
 from microos.integrations.celery._routing import DEFAULT_QUEUE, function_name
 from microos.service._service import Service
@@ -32,27 +33,28 @@ PATIENCE = 120.0
 """Seconds for which the previous release may keep the scheduler during a deployment."""
 
 REMEDY = (
-    "another application, or another release, has the same name and default queue, and only one "
+    "another application, or another release, has the same name and a common queue, and only one "
     'scheduler runs for both; give each application a name of its own, as in `Celery("shop")`'
 )
 
 
 class Rivals:
-    """Compares a worker with the others in its election.
+    """Compares a worker with the others that share its scheduler.
 
     Args:
         has_own_storage: Whether the scheduler may have more entries than `beat_schedule`.
     """
 
-    def __init__(self, app: Any, election: str, *, has_own_storage: bool) -> None:
-        self._election = election
+    def __init__(self, app: Any, identity: Identity, *, has_own_storage: bool) -> None:
+        self._identity = identity
         self._has_own_storage = has_own_storage
         self._functions = {
             str(name): function_name(str(entry.get("task")), DEFAULT_QUEUE)
             for name, entry in app.conf.beat_schedule.items()
         }
         self.labels = {
-            SCHEDULER_LABEL: election,
+            SCHEDULER_LABEL: identity.election,
+            "claims": identity.claims_text.encode()[: limits.LABEL_LENGTH].decode(errors="ignore"),
             "entries": sha256(ascii(sorted(self._functions.items())).encode()).hexdigest()[:16],
             "tasks": "".join(sample_task_names(app.tasks)),
         }
@@ -83,16 +85,15 @@ class Rivals:
         rivals = [
             each.labels
             for each in blocking.current_node().discovery.instances(SERVICE)
-            if each.labels.get(SCHEDULER_LABEL) == self._election
-            and each.reachable
-            and not each.cluster
+            if each.reachable and not each.cluster and self._is_rival(each.labels)
         ]
         # The names come last, because `doctor` shortens a long message.
         if any(each.get("entries") != self.labels["entries"] for each in rivals):
+            elections = {each.get(SCHEDULER_LABEL, "") for each in [self.labels, *rivals]}
             missing = [
                 name
                 for name, function in sorted(self._functions.items())
-                if stored_function(record_name(self._election, name)) != function
+                if all(stored_function(record_name(each, name)) != function for each in elections)
             ]
             if missing:
                 return f"{REMEDY}; nobody runs these entries: {', '.join(missing)}"
@@ -100,6 +101,10 @@ class Rivals:
         if self._has_own_storage and any(map(self._has_other_tasks, rivals)):
             return f"{REMEDY}; nobody runs the stored entries of one of them"
         return ""
+
+    def _is_rival(self, labels: Mapping[str, str]) -> bool:
+        has_our_election = labels.get(SCHEDULER_LABEL) == self._identity.election
+        return has_our_election or self._identity.overlaps(labels.get("claims", ""))
 
     def _has_other_tasks(self, rival: Mapping[str, str]) -> bool:
         ours, theirs = (wrap(each.get("tasks", ""), 8) for each in (self.labels, rival))

@@ -257,12 +257,17 @@ def doctor(site: Site) -> str:
     return " ".join(site.run("microos", "doctor")[1].split())
 
 
+@pytest.mark.parametrize("routes", [{}, {"tasks.*": "shop"}], ids=["default", "routed"])
 def test_entries_that_lose_to_an_application_of_the_same_name_are_reported(
-    new_site: NewSite,
+    new_site: NewSite, routes: dict[str, str]
 ) -> None:
     site = new_site(
         NAMESAKES
+        + f"app.conf.task_routes = {routes!r}"
         + dedent("""
+            if SECOND:
+                @app.task(name="mail.purge", queue="mail")
+                def purge(): ...
             app.conf.beat_schedule = {
                 "common": {"task": "tasks.tick", "schedule": 3600},
                 "nightly": {"task": "mail.purge" if SECOND else "tasks.tick", "schedule": 3600},
@@ -279,14 +284,18 @@ def test_entries_that_lose_to_an_application_of_the_same_name_are_reported(
     assert site.journal("init") == ["init"]
 
 
+@pytest.mark.parametrize("pattern", ["*", "tasks.*"])
 def test_applications_of_the_same_name_that_route_everything_apart_both_tick(
-    new_site: NewSite,
+    new_site: NewSite, pattern: str
 ) -> None:
     site = new_site(
         NAMESAKES
+        + f"PATTERN = {pattern!r}"
         + dedent("""
+            from kombu.utils.uuid import uuid
+            app.task(uuid)  # A library's task, which stays in the default queue.
             NAME = "mail" if SECOND else "shop"
-            app.conf.task_routes = {"*": "mail" if SECOND else {"queue": "shop"}}
+            app.conf.task_routes = {PATTERN: "mail" if SECOND else {"queue": "shop"}}
             app.conf.beat_schedule = {
                 "often": {"task": "tasks.tick", "schedule": 0.5, "args": [NAME]}
             }
@@ -297,6 +306,76 @@ def test_applications_of_the_same_name_that_route_everything_apart_both_tick(
     wait_ticks(site, "shop", 2)
     wait_ticks(site, "mail", 2)
     assert {"tasks-shop.often", "tasks-mail.often"} <= listed(site).keys()
+
+
+@pytest.mark.parametrize(("old", "new"), [("a a", "b a"), ("celery a", "a a"), ("b a", "celery b")])
+def test_a_release_with_other_queues_waits_for_the_scheduler_and_continues_its_ticks(
+    new_site: NewSite, old: str, new: str
+) -> None:
+    site = new_site(f"""
+        RELEASE = os.environ.get("RELEASE")
+        first, second = ({new!r} if RELEASE == "new" else {old!r}).split()
+        app.conf.task_routes = {{"tasks.tick": first, "tasks.*": second}}
+        app.conf.beat_schedule = {{
+            "every day": {{"task": "tasks.tick", "schedule": 86400}},
+            "often": {{"task": "tasks.tick", "schedule": 0.3, "args": [RELEASE]}},
+        }}
+
+        @app.task
+        def other(): ...
+    """)
+
+    def daily() -> list[tuple[str, float]]:
+        rows = listed(site).values()
+        return [(row["scheduler"], row["last_tick"]) for row in rows if "day" in row["name"]]
+
+    site.start_worker(MICROOS_TASK__SCHEDULES="false")
+    seeds = re.findall(r"node\.opened .*address=(\S+)", site.log)[0]
+
+    def start(release: str) -> Any:
+        variables = {"MICROOS_SEEDS": seeds, "MICROOS_DATA_DIR": str(site.path / release)}
+        return site.start("microos", "run", "tasks:app", "--client", RELEASE=release, **variables)
+
+    worker = start("old")
+    wait_ticks(site, "old", 1)
+    [(old_scheduler, last_tick)] = daily()
+    waiting = start("new")
+    eventually(lambda: site.log.count("sync.leader_task_started") == 2, "both are elected")
+    site.stop(waiting)
+    start("new")
+    eventually(lambda: site.log.count("sync.leader_task_started") == 3, "both are elected again")
+    wait_ticks(site, "old", len(site.journal("old ")) + 4)
+    assert not site.journal("new ")
+
+    site.stop(worker)
+
+    wait_ticks(site, "new", 1)
+    [(new_scheduler, inherited)] = daily()
+    assert new_scheduler != old_scheduler
+    assert inherited == pytest.approx(last_tick, abs=1e-3)
+    assert {row["scheduler"] for row in listed(site).values()} == {new_scheduler}
+
+
+def test_a_reload_that_adds_a_queue_moves_the_scheduler(new_site: NewSite) -> None:
+    site = new_site("""
+        RELEASE = (FOLDER / "release").read_text()
+        app.conf.task_routes = {"tasks.tick": RELEASE, "tasks.*": "shop"}
+        app.conf.beat_schedule = {
+            "often": {"task": "tasks.tick", "schedule": 0.3, "args": [RELEASE]}
+        }
+
+        @app.task
+        def other(): ...
+    """)
+    (site.path / "release").write_text("shop")
+    worker = site.start("microos", "run", "tasks:app", "--workers", "1")
+    wait_ticks(site, "shop", 1)
+
+    (site.path / "release").write_text("bulk")
+    worker.send_signal(signal.SIGHUP)
+
+    wait_ticks(site, "bulk", 1)
+    assert listed(site).keys() == {"scheduler@tasks-bulk@shop", "tasks-bulk@shop.often"}
 
 
 def test_applications_of_the_same_name_with_stored_entries_are_reported(new_site: NewSite) -> None:
