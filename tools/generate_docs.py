@@ -88,6 +88,8 @@ running cluster; install it with `pip install '.[cli]'` in a checkout of the rep
 - **Output** is written to standard output, and errors and warnings to standard error. When output
   is piped, tables are printed with one line per row and without truncation. `--json` prints one
   JSON value per line.
+- **Stored text is escaped**, so a key with a line break or a control character can't forge a line
+  or control your terminal. Escaped JSON has the same value. For exact keys and names, use `--json`.
 
 ## Exit codes
 

@@ -508,7 +508,7 @@ def _json_lines(value: Any) -> list[str]:
         return []
     # Sort the keys, so that merely reordering them doesn't show up as a change.
     encoded = msgspec.json.encode(to_jsonable(value), order="sorted").decode()
-    return msgspec.json.format(encoded).splitlines()
+    return msgspec.json.format(encoded).split("\n")  # `splitlines` would split strings too.
 
 
 @operation(
