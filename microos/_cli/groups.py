@@ -56,8 +56,10 @@ class Command(click.Command):
         try:
             extra = super().parse_args(ctx, args)
         except click.UsageError as error:
-            error.message = redact_urls(error.message)
-            raise
+            message = error.format_message()
+            if (redacted := redact_urls(message)) == message:
+                raise  # Its class may matter.
+            raise click.UsageError(redacted, ctx) from None
         if extra and not isinstance(self, click.Group) and not ctx.resilient_parsing:
             # They may be a password, or the rest of one that contains a space.
             ctx.fail(

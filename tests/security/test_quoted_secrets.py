@@ -25,6 +25,7 @@ SECRET = "tulip-7"
         f"config set db.password {SECRET} --secret",
         f"config set db.password my {SECRET} --text",
         f"token issue ann {SECRET}",
+        f"status --node redis://:{SECRET}@cache",
         f"status --timeout redis://:{SECRET}@cache",
     ],
 )

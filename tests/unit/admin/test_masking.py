@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated, Any
 
 import pytest
+import trio
 from pydantic import BaseModel, PlainSerializer, SecretBytes, SecretStr, field_serializer
 from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
+from microos._base.encoding.codec import encode
 from microos._base.limits import KEY_SIZE
 from microos._base.security.keyring import format_key
 from microos._base.values import Codec, codec_of
 from microos._base.values.secrets import MASK, Masked
 from microos._base.values.writer import Format
+from microos._node.internals import features_of
+from microos._peering.messages import EventsRequest
+from microos.event._log.commands import CopyOffset
 from microos.http import create_app
+from microos.testing import Clusters, clusters
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 TEXT = "tulip-7"
@@ -148,6 +155,28 @@ def test_a_bucket_is_masked_even_after_an_update_without_the_type(durable: bool)
         assert await logins.get("ann") == LOGIN
 
     run_cluster(scenario, 1)
+
+
+@pytest.mark.sim
+def test_a_peer_gets_the_markers_unless_its_release_cannot_read_them(seed: int) -> None:
+    @clusters({"eu": (1,), "us": (1,)}, seed=seed, backend="trio")
+    async def scenario(world: Clusters) -> None:
+        eu, us = world["eu"], world["us"]
+        await world.peer("eu", "us", topics=["login"])
+        await us[0].events.topic("login").publish(LOGIN)
+        await trio.sleep(5)
+
+        (copied,) = await eu.ask(0, "event.search", topic="login")
+        assert copied["value"] == SHOWN
+
+        export = await us.ask(0, "peering.export", name="old", topics=["login"])
+        authorization = "Basic " + b64encode(export["credential"].encode()).decode()
+        request = encode(EventsRequest(("login",), CopyOffset()))
+        _, body = await features_of(us[0]).peering.server.respond("events", authorization, request)
+        assert TEXT.encode() in body
+        assert b"$microos.secrets" not in body
+
+    scenario()
 
 
 @pytest.fixture(scope="module")

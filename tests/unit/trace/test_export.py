@@ -344,6 +344,20 @@ def test_the_bridge_passes_on_state_flags_and_tracebacks(monkeypatch: pytest.Mon
     assert 'raise KeyError("book")' in failed.traceback
 
 
+def test_the_bridge_keeps_no_token_from_a_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recorder, "external_tracer", None)
+    monkeypatch.setattr(recorder, "recorders", [new_recorder()])
+    provider = TracerProvider()
+    otel.bridge_opentelemetry(provider)
+    attributes = {"url.full": "https://x.io/reset/tulip?a=tulip", "url.query": "a=tulip"}
+
+    with microos.span("outer", parent={"traceparent": f"00-{'12' * 16}-{'34' * 8}-01"}):
+        provider.get_tracer("tests").start_span("GET /reset/tulip", attributes=attributes).end()
+
+    (span,) = (each for each in recorder.recorders[0].read(["12" * 16]) if each.name != "outer")
+    assert (span.name, span.fields) == ("GET /reset/*", {"url.full": "https://x.io/reset/*"})
+
+
 def test_a_missing_server_delays_nothing_and_is_reported() -> None:
     diagnostics: list[tuple[str, object]] = []
     settings = TraceSettings(zipkin="http://127.0.0.1:9/api/v2/spans")

@@ -12,6 +12,7 @@ from fastapi import FastAPI, HTTPException, Request
 from flask import Flask
 from starlette.testclient import TestClient
 
+from microos.trace._tree import span_tree
 from microos import RejectedError, http, trace
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.metric_registry import Registry
@@ -81,6 +82,22 @@ def test_a_trace_keeps_no_token_from_a_path(recorder: SpanRecorder, token: str) 
         ("GET /api/v2/missing/*", "/api/v2/missing/*"),
         ("GET /<token>", "/*"),
     ]
+
+
+def test_a_request_for_another_hidden_id_is_no_retry(recorder: SpanRecorder) -> None:
+    app = FastAPI()
+    app.add_middleware(AsgiTracingMiddleware)
+
+    @app.get("/orders/{id}")
+    async def order(id: str) -> None:
+        if id == "o-1":
+            raise HTTPException(500)
+
+    with trace.span("checkout", parent=PARENT):
+        for id in ("o-1", "o-2"):
+            TestClient(app).get(f"/orders/{id}", headers=trace.headers())
+
+    assert [row.status for row in span_tree(recorder.read(["12" * 16]))] == ["ok", "failed", "ok"]
 
 
 def test_internal_requests_are_not_listed(recorder: SpanRecorder) -> None:

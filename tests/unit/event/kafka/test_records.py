@@ -11,6 +11,7 @@ from confluent_kafka import TIMESTAMP_CREATE_TIME, Message
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
+from microos._base.values.secrets import add_marker
 from microos.event._kafka.records import RECORD_MAX, STRUCTURED, from_kafka, to_kafka
 from microos.event._record import FAILED_GROUP, FAILED_ID, EventRecord, decode_record, packed_value
 
@@ -118,6 +119,15 @@ def test_an_event_whose_json_is_too_large_still_fits_in_a_record() -> None:
 
     assert len(value) + sum(len(text) for _, text in headers) < RECORD_MAX
     assert read(value, headers).data == packed
+
+
+@pytest.mark.parametrize(("secret", "sent"), [("tulip", b'"tulip"'), (b"tulip", b"tulip")])
+def test_a_secret_marker_survives_but_other_consumers_get_the_bare_value(secret, sent) -> None:
+    marked = add_marker(encode(secret), [secret])
+
+    value, headers = to_kafka(EventRecord(TOPIC, "", "id", 1, "node", marked), "shop")
+
+    assert (value, read(value, headers).data) == (sent, marked)
 
 
 def test_the_exact_value_is_ignored_once_a_stream_processor_has_changed_the_value() -> None:
