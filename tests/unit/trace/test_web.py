@@ -12,13 +12,13 @@ from fastapi import FastAPI, HTTPException, Request
 from flask import Flask
 from starlette.testclient import TestClient
 
-from microos.trace._tree import span_tree
 from microos import RejectedError, http, trace
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.metric_registry import Registry
 from microos._base.telemetry.span import TraceQuery
 from microos._base.telemetry.span_recorder import SpanRecorder, internal_work, recorders
 from microos.trace._search import TraceIndex, propose
+from microos.trace._tree import span_tree
 from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
 from tests.support.spans import new_recorder
 
