@@ -264,6 +264,8 @@ def location_type(text: str) -> str:
 
 def address_type(text: str) -> str:
     """Parse comma-separated addresses and paths. An empty string means the default node."""
+    if "://" in text:  # Taken for a path, it would be quoted in errors, along with its password.
+        raise click.BadParameter("expected HOST:PORT or a data directory, got a URL")
     addresses = []
     for entry in text.split(","):
         address = location_type(entry.strip(" "))

@@ -14,6 +14,7 @@ from microos._cli import daemon, dev, recover, run
 from microos._cli.commands import run as run_command
 from microos._kernel.net.http_client import parse_url
 from microos.db._address import parse_address
+from microos.integrations._frameworks import public_response
 
 SECRET = "tulip-7"
 
@@ -68,3 +69,9 @@ def test_a_traceback_does_not_quote_a_secret(attempt: Callable[[], object]) -> N
         attempt()
 
     assert SECRET not in "".join(traceback.format_exception(caught.value))
+
+
+def test_a_failed_request_is_logged_without_its_token(caplog: pytest.LogCaptureFixture) -> None:
+    public_response(microos.UnavailableError("down"), "GET", f"/reset/{SECRET}")
+
+    assert caplog.messages == ["GET '/reset/*' failed with status 503"]

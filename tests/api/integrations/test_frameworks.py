@@ -187,7 +187,6 @@ def test_errors_become_responses_and_are_traced(
     spans = [each for each in recorder.read(recorder.trace_ids()) if each.name.startswith("GET /")]
     assert sum("CircuitOpenError" in each.error for each in spans) == 1
     assert [each.fields["path"] for each in spans] == ["/*"] * len(CASES)
-    assert not any("/open" in each.getMessage() for each in logged)
 
 
 @pytest.mark.parametrize(
