@@ -80,6 +80,12 @@ from microos.ring.entry import SEPARATOR, expiry_of
 
 CATCH_UP_ENDPOINT = "microos.kv.catch_up"
 
+CATCH_UP_PATIENCE = 30.0
+"""Seconds for which a move waits for a node to either catch up or be declared dead."""
+
+CATCH_UP_RETRY_DELAY = 0.5
+"""Seconds between the requests to such a node."""
+
 TURN_WAIT = 1.0
 """Seconds after which an update stops queueing behind others and proceeds, risking a conflict."""
 
@@ -418,12 +424,23 @@ class DurableStore:
 
     async def inform_all_nodes(self, wait: float) -> tuple[str, ...]:
         """Bring every live node's `declared` up to date, and return the names of any that fail."""
+        give_up_at = self._clock.now() + CATCH_UP_PATIENCE
+        call_all = partial(self._kernel.broadcaster.call_all, CATCH_UP_ENDPOINT, b"", None, wait)
+        pending = self._live_nodes()
+        while True:
+            _, missing = await call_all(nodes=pending)
+            # A worker that has just exited or been killed still counts as live for a few seconds.
+            # Failing would leave the bucket closed, so we ask again until we know what it is.
+            pending = {id: name for id, name in self._live_nodes().items() if name in missing}
+            if not pending or self._clock.now() >= give_up_at:
+                return tuple(sorted(pending.values()))
+            await self._clock.sleep(CATCH_UP_RETRY_DELAY)
+
+    def _live_nodes(self) -> dict[str, str]:
+        """Return the names of the nodes that a move waits for, by ID."""
         # A dead member stays listed for a day, during which no bucket could be moved.
         members = self._kernel.members.all()
-        live = {each.node_id for each in members if each.state <= MemberState.SUSPECT}
-        broadcaster = self._kernel.broadcaster
-        _, missing = await broadcaster.call_all(CATCH_UP_ENDPOINT, b"", None, wait, nodes=live)
-        return missing
+        return {each.node_id: each.name for each in members if each.state <= MemberState.SUSPECT}
 
     async def _serve_catch_up(self, call: IncomingCall) -> bytes:
         await self._kernel.log.barrier(timeout=self._settings.timeout)

@@ -122,9 +122,11 @@ def engine(server: Server | None, tmp_path: Path) -> sa.Engine:
         with admin.connect() as connection:
             connection.exec_driver_sql(f"CREATE DATABASE {name}")
         url = url.set(database=name)
-    # SQLAlchemy can't reflect types under this setting. The relay doesn't see `connect_args`.
+    # SQLAlchemy can't reflect types with quoted identifiers, and a crash may undo the application's
+    # own asynchronous commits. The node doesn't see `connect_args`, so it gets neither favor.
     is_postgresql = url.get_backend_name() == "postgresql"
-    options = {"options": "-c quote_all_identifiers=off"} if is_postgresql else {}
+    settings = "-c quote_all_identifiers=off -c synchronous_commit=on"
+    options = {"options": settings} if is_postgresql else {}
     engine = sa.create_engine(url, poolclass=sa.NullPool, connect_args=options)
     with engine.begin() as connection:
         context = MigrationContext.configure(connection)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from socket import AF_INET, SOCK_STREAM
 from threading import Event
 from typing import Any
 
@@ -32,7 +30,6 @@ from microos.event._kafka.records import to_kafka
 from microos.event._record import EventRecord
 from microos.settings._kafka_url import parse_url
 from tests.support.processes import eventually
-from tests.support.servers.kafka import KafkaServer
 
 pytestmark = pytest.mark.slow
 
@@ -271,8 +268,9 @@ def test_a_rejection_of_one_record_does_not_hide_that_another_may_be_stored(
             super().produce(*arguments, **options)
 
     monkeypatch.setattr("microos.event._kafka.producer.Producer", FailingProducer)
-    with server.open() as node, pytest.raises(microos.UncertainError):
+    with server.open() as node, pytest.raises(microos.UncertainError) as raised:
         node.events.topic(TOPIC).publish_many([1, 2], timeout=PATIENCE)
+    assert raised.value.reason == "connection_lost"
 
 
 def test_a_topic_that_is_recreated_under_its_readers_is_read_from_its_start(server: Kafka) -> None:
@@ -661,34 +659,6 @@ def test_only_the_offset_of_a_mirrored_commit_applies(server: Kafka) -> None:
     with server.open(mailer.service):
         mailer.wait_for(1, 2, 3)
     assert sorted(mailer.handled) == [0, 1, 2, 3]
-
-
-def test_a_rejection_is_uncertain_while_a_lost_connection_may_go_unlogged(
-    server: Kafka, kafka_server: KafkaServer
-) -> None:
-    server.url += "&log.connection.close=false"
-    server.create(TOPIC, {"max.message.bytes": "1000"})
-    with server.open() as node:
-        topic = node.events.topic(TOPIC)
-        topic.publish("small", timeout=PATIENCE)
-
-        # End this process's connections to the broker, as if the broker had closed them.
-        port = int(kafka_server.address.rpartition(":")[2])
-        for path in filter(Path.is_socket, [*Path("/dev/fd").iterdir()]):
-            with suppress(OSError), socket.fromfd(int(path.name), AF_INET, SOCK_STREAM) as each:
-                if each.getpeername() == ("127.0.0.1", port):
-                    each.shutdown(socket.SHUT_RD)
-
-        def can_publish() -> bool:
-            with suppress(microos.UnavailableError, microos.UncertainError):
-                topic.publish("small", timeout=PATIENCE)
-                return True
-            return False
-
-        time.sleep(1.0)  # The producer's thread has to notice first.
-        eventually(can_publish, "it has reconnected", timeout=PATIENCE)
-        with pytest.raises(microos.UncertainError, match="too large"):
-            topic.publish("large" * 1000, timeout=PATIENCE)
 
 
 def test_new_topics_do_not_inherit_the_brokers_cleanup_policy(server: Kafka) -> None:

@@ -1,4 +1,4 @@
-"""The names of empty durable buckets make room for new ones."""
+"""The log's record of buckets: names make room for new ones, and every node hears of a move."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from microos.kv._durable.state_machine import (
     DurableWrite,
     ReleaseDurableBuckets,
 )
+from tests.support.scenarios.clients import start_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim
@@ -104,5 +105,42 @@ def test_a_move_s_record_and_seal_outlast_the_leader() -> None:
             await store.submit(DurableWrite(((b"stock\0book", b"\x02"),)), deadline)
         await store.relocate("stock", "cluster", 5.0)
         assert await node.kv.bucket("stock", int, durable=True).incr("book") == 2
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("silent", [False, True], ids=["killed", "unplugged"])
+def test_a_move_reaches_every_node_and_outwaits_a_worker_that_has_died(silent: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await start_client(cluster, 3)
+        cluster.deny_inbound(4)
+        await start_client(cluster, 4)
+        await start_client(cluster, 5)
+        await cluster.sleep(2.0)
+        store = cluster[0].kv._buckets.durable
+
+        cluster.crash(5, silent=silent)
+        deadline = cluster[0]._kernel.runtime.clock.now() + 5.0
+        await store.record_marker("stock", None, None, deadline, is_on_engine=True)
+
+        assert await store.inform_all_nodes(10.0) == ()
+        for number in range(5):
+            with pytest.raises(UnavailableError, match="has been moved"):
+                await cluster[number].kv.bucket("stock", int).put("book", 1)
+
+    run_cluster(scenario, 6, first=3)
+
+
+@pytest.mark.slow
+def test_a_move_names_a_live_node_that_cannot_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*, timeout: float) -> None:
+        raise UnavailableError("the log doesn't reach this node")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        monkeypatch.setattr(cluster[2]._kernel.log, "barrier", fail)
+        assert await cluster[0].kv._buckets.durable.inform_all_nodes(2.0) == (cluster[2].name,)
 
     run_cluster(scenario, 3)

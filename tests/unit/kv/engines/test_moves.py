@@ -357,6 +357,7 @@ async def test_nothing_is_moved_while_a_node_has_not_heard_of_the_move(
         arguments = {"bucket": "stock", "destination": destination, "durable": durable}
         with monkeypatch.context() as patch:
             patch.setattr(writer._kernel.log, "barrier", fail_to_catch_up)
+            patch.setattr("microos.kv._durable.store.CATCH_UP_PATIENCE", 0.0)
             with pytest.raises(UncertainError, match="may still write"):
                 await admin(node, "kv.move", **arguments)
         source, _ = node.kv._buckets.ends_of_move("stock", destination == "engine", False)
