@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 
 class ContextBlock(Protocol):
-    outer: Any
+    _outer: Any
     """The block that was current when this one was entered, or None."""
 
 
@@ -28,5 +28,5 @@ def ends_in_turn(block: ContextBlock, current: ContextBlock | None, kind: object
     # able to end. But the blocks inside of a generator that is being closed are somebody else's.
     if kind is not GeneratorExit:
         while current is not block and current is not None:
-            current = current.outer
+            current = current._outer
     return current is block

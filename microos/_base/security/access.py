@@ -283,13 +283,13 @@ class acting_as:
         None
     """
 
-    __slots__ = ("_identity", "_is_entered", "_is_own", "outer")
+    __slots__ = ("_identity", "_is_entered", "_is_own", "_outer")
 
     def __init__(self, identity: Identity | None) -> None:
         self._identity = identity
         self._is_own = identity is None
         self._is_entered = False
-        self.outer: acting_as | None = None
+        self._outer: acting_as | None = None
 
     def __enter__(self) -> None:
         if self._is_entered:
@@ -300,14 +300,14 @@ class acting_as:
         # Store this object in the context variable rather than the identity itself, so that
         # `end_acting` also takes effect in copied contexts.
         self._is_entered = True
-        self.outer = _acting.get()
+        self._outer = _acting.get()
         _acting.set(self)
 
     def __exit__(self, kind: object, *_: object) -> None:
         end_acting(self)
         if ends_in_turn(self, _acting.get(), kind):
-            _acting.set(self.outer)
-            self.outer = None
+            _acting.set(self._outer)
+            self._outer = None
 
 
 def end_acting(block: acting_as) -> None:

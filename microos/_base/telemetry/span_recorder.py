@@ -182,7 +182,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     attempts: tuple[CallAttempt, ...] = ()
     """Every attempt of the call. Only set if the first attempt failed or was hedged."""
     _is_entered: bool = False
-    outer: RecordedSpan | None = None
+    _outer: RecordedSpan | None = None
     """The span that was current when this one was entered."""
     _is_abandoned: bool = False
     """Whether it has ended out of turn (`ends_in_turn`), and must not become current again."""
@@ -286,7 +286,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
 
     def __enter__(self) -> Self:
         if not (self._is_entered or self._is_abandoned):  # Or the outer spans could form a loop.
-            self.outer = _current.get()
+            self._outer = _current.get()
         self._is_entered = True
         _current.set(self)
         if external_tracer is not None:
@@ -302,12 +302,12 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
             current = _current.get()
             if current is self or ends_in_turn(self, current, kind):
                 left = self
-                while left.outer is not None and left.outer._is_abandoned:
-                    left = left.outer
-                _current.set(left.outer)
+                while left._outer is not None and left._outer._is_abandoned:
+                    left = left._outer
+                _current.set(left._outer)
                 if external_tracer is not None:
                     external_tracer.leave(left._external_token)
-                self.outer = None  # The buffer would keep it alive.
+                self._outer = None  # The buffer would keep it alive.
             else:
                 self._is_abandoned = True
 
@@ -882,7 +882,7 @@ def _portable(span: RecordedSpan) -> PortableSpan:
         name=safe_str(span.name),
         fields=fields,
         durations=None,
-        outer=None,
+        _outer=None,
         _external_token=None,
     )
     # Omit each one's first field, `trace.recorder` and `span.trace`, which stay in this process.
