@@ -20,8 +20,6 @@ from typing import Any, NewType, Protocol, TypeVar
 
 import msgspec
 
-from microos._base.addresses.urls import redact_url
-
 NodeId = NewType("NodeId", str)
 """Identifies a data directory for as long as it exists: 128 random bits as 32 hex digits."""
 
@@ -133,6 +131,8 @@ def parse_address(text: str) -> Address:
             if ":" in match[2]:
                 ipaddress.IPv6Address(match[2])
             return Address(match[2], int(match[3]))
+    from microos._base.addresses.urls import redact_url  # Keeps `import microos` small.
+
     hint = ", which contains a space; separate addresses with commas" if " " in text else ""
     raise ValueError(f"expected HOST:PORT, got {redact_url(text)!r}{hint}")
 

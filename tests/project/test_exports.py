@@ -333,6 +333,8 @@ def test_import_microos_loads_few_modules() -> None:
     assert {name for name in own if not name.startswith("microos.settings.")} == {
         "microos.errors",
         "microos._base",
+        "microos._base.encoding",
+        "microos._base.encoding.text",
         "microos._base.timing",
         "microos._base.timing.duration",
         "microos._base.python",

@@ -186,7 +186,7 @@ def test_the_last_global_option_wins_and_none_needs_a_command(tmp_path: Path) ->
         assert caught.value.args[0].cluster == "c"
 
     missing = terminal.microos("--secret-file", str(tmp_path / "none"), "kv", "list")
-    assert (missing.returncode, "cannot read" in missing.stderr) == (2, True)
+    assert (missing.returncode, "no such file" in missing.stderr) == (2, True)
     assert "requires an argument" in terminal.microos("--node").stderr
 
 

@@ -343,6 +343,13 @@ def test_an_argument_with_stray_characters_is_refused(
     assert os.listdir() == []
 
 
+def test_a_seed_with_a_password_is_refused_without_showing_it() -> None:
+    with pytest.raises(SettingsError, match="expected HOST:PORT") as caught:
+        Settings.load(environment={"MICROOS_SEEDS": "ann:tulip@a.test:7946"})
+
+    assert "tulip" not in str(caught.value)
+
+
 @pytest.mark.parametrize("seeds", ["a:1 b:2", "my host:1", "10.0.0.5 :7946"])
 def test_a_seed_with_a_space_is_refused(seeds: str) -> None:
     with pytest.raises(SettingsError, match="contains a space; separate addresses with commas"):
